@@ -5,8 +5,8 @@
 //!
 //! [`Node`] is a member of a group, [`applier::Applier`] executes the log, and [`client::Endpoint`]
 //! is a client. Each takes datagrams, events and the time as arguments, and returns what the driver
-//! must do. [`operator::Operator`] runs the commands of operators over an endpoint. There are two
-//! drivers: the crate `hovercraft-runtime`, and the simulator. Services use the crate `hovercraft`
+//! must do. There are two drivers: the crate `hovercraft-runtime`, and the simulator. The commands of
+//! operators and the start of a node are in `hovercraft-admin`. Services use the crate `hovercraft`
 //! instead of this one.
 //!
 //! The modules have an order, and each imports only earlier ones. `.ci/layers` lists and checks it.
@@ -47,7 +47,6 @@ mod mixing;
 #[cfg(feature = "mutations")]
 pub mod mutation;
 pub mod node;
-pub mod operator;
 mod panics;
 pub mod requests;
 mod restore;
@@ -55,7 +54,6 @@ pub mod service;
 pub mod session;
 mod small_bytes;
 pub mod snapshot;
-pub mod start;
 pub mod storage;
 pub mod table;
 

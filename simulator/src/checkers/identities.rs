@@ -7,8 +7,8 @@
 
 use std::collections::BTreeSet;
 
+use hovercraft_admin::start::Startup;
 use hovercraft_core::MemberId;
-use hovercraft_core::start::Startup;
 
 use super::{Result, Violation};
 

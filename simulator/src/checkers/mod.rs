@@ -143,6 +143,7 @@ pub mod window;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use hovercraft_admin::start::Startup;
 use hovercraft_core::applier::{Applier, Committed, Effect, Part};
 use hovercraft_core::consensus::Role;
 use hovercraft_core::log::Log;
@@ -150,7 +151,6 @@ use hovercraft_core::log::entry::{Entry, EntryKind, RequestHead};
 use hovercraft_core::message::{Envelope, Message};
 use hovercraft_core::node::StopReason;
 use hovercraft_core::snapshot::SnapshotStoreWork;
-use hovercraft_core::start::Startup;
 use hovercraft_core::storage::Identity;
 use hovercraft_core::{
     Class, ClusterId, Destination, Limits, LogIndex, MemberId, Membership, Mode, Node, NodeConfig, NodeId, Skip, Term,

@@ -4,7 +4,7 @@
 //! backup must hold the state that the replicas had at its index. A backup that fails is repeated,
 //! and must succeed after the faults.
 
-use hovercraft_core::operator::{BackupError, Copied, OperatorError};
+use hovercraft_admin::operator::{BackupError, Copied, OperatorError};
 use hovercraft_core::snapshot::{MemorySnapshotStore, SnapshotStore as _};
 use hovercraft_core::{LogIndex, NodeId};
 use rand::Rng;

@@ -11,11 +11,11 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
+use hovercraft_admin::operator::OperatorError;
 use hovercraft_core::admin::RefusalReason;
 use hovercraft_core::client::Receivers;
 use hovercraft_core::membership::{Member, MemberRole};
 use hovercraft_core::node::StopReason;
-use hovercraft_core::operator::OperatorError;
 use hovercraft_core::{MemberId, Membership, NodeId};
 use r2p2::{Address, Instant};
 use rand::rngs::SmallRng;

@@ -17,8 +17,8 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
+use hovercraft_admin::operator::OperatorError;
 use hovercraft_core::membership::MemberRole;
-use hovercraft_core::operator::OperatorError;
 use hovercraft_core::{Membership, NodeId};
 use r2p2::Instant;
 use rand::Rng;

@@ -9,8 +9,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use hovercraft_admin::operator::Overview;
 use hovercraft_core::node::CLOCK_JUMP_MAX;
-use hovercraft_core::operator::Overview;
 use hovercraft_core::{LogIndex, MemberId, Mode, Node};
 use r2p2::client::{Kind, NotExecuted, Outcome};
 use r2p2::wire::{Header, Packet, Policy};

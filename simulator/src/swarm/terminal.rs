@@ -1,4 +1,4 @@
-//! The terminal of an operator. It runs the real commands ([`hovercraft_core::operator`]) over the
+//! The terminal of an operator. It runs the real commands ([`hovercraft_admin::operator`]) over the
 //! simulated network, one at a time.
 //!
 //! The host of a terminal is a client of the world, so its datagrams meet all faults of the network.
@@ -12,8 +12,8 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use std::{fmt, io, mem};
 
+use hovercraft_admin::operator::{Operator, Transport};
 use hovercraft_core::client::{Completion, Endpoint};
-use hovercraft_core::operator::{Operator, Transport};
 use r2p2::Instant;
 
 use crate::World;

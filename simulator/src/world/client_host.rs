@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use hovercraft_admin::operator::CHUNKS_IN_FLIGHT_MAX;
 use hovercraft_core::NodeId;
 use hovercraft_core::client::{Completion, Contacts, Endpoint, EndpointOutput, Event, Receivers};
-use hovercraft_core::operator::CHUNKS_IN_FLIGHT_MAX;
 use r2p2::client::ClientConfig;
 use r2p2::{Address, Instant};
 use rand::Rng;

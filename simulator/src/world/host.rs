@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use hovercraft_admin::start::{Found, StartConfig, Startup, Write};
 use hovercraft_core::applier::{Applier, ApplierConfig, Work};
 use hovercraft_core::consensus::Role;
 use hovercraft_core::log::settings::Settings;
 use hovercraft_core::node::{StatusReport, StopReason};
 use hovercraft_core::session::SessionLimits;
-use hovercraft_core::start::{Found, StartConfig, Startup, Write};
 use hovercraft_core::storage::{Identity, Stored};
 use hovercraft_core::{
     Addresses, Destination, LogIndex, MemberId, Membership, Mode, Node, NodeConfig, NodeId, Output, Term, UnixTime,

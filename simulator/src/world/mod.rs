@@ -51,6 +51,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use hovercraft_admin::start::{Refusal, Socket, Startup, Write};
 use hovercraft_core::admin::Applicant;
 use hovercraft_core::applier::{Applier, ApplierConfig};
 use hovercraft_core::client::{
@@ -60,7 +61,6 @@ use hovercraft_core::consensus::Role;
 use hovercraft_core::membership::MemberRole;
 use hovercraft_core::node::{CommandError, StopReason};
 use hovercraft_core::snapshot::Opened;
-use hovercraft_core::start::{Refusal, Socket, Startup, Write};
 use hovercraft_core::storage::Identity;
 use hovercraft_core::{
     ClusterId, Destination, Incarnation, LogIndex, MemberId, Membership, Node, NodeId, Output, StateMachine, UnixTime,

@@ -1,4 +1,4 @@
-//! The process of a node before it runs: the real [start](hovercraft_core::start) on a simulated
+//! The process of a node before it runs: the real [start](hovercraft_admin::start) on a simulated
 //! host.
 //!
 //! All that it sends and receives are datagrams, which meet all faults of the network.
@@ -13,9 +13,9 @@ use std::time::Duration;
 use std::{io, mem};
 
 use bytes::Bytes;
+use hovercraft_admin::operator::Transport;
+use hovercraft_admin::start::{self, Found, Refusal, Socket, Start, StartConfig, Startup, Write};
 use hovercraft_core::client::{Completion, Contacts, Endpoint, EndpointOutput, Receivers, Recipient};
-use hovercraft_core::operator::Transport;
-use hovercraft_core::start::{self, Found, Refusal, Socket, Start, StartConfig, Startup, Write};
 use hovercraft_core::{Addresses, NodeId};
 use r2p2::client::ClientConfig;
 use r2p2::{Address, Instant};

@@ -1,8 +1,8 @@
 //! The traces that the processes of a node leave on its machine, beside the journal and the
 //! snapshots. The next start finds them.
 
+use hovercraft_admin::start::{Found, Write};
 use hovercraft_core::config::StaleStore;
-use hovercraft_core::start::{Found, Write};
 use hovercraft_core::storage::{Data, Identity};
 use hovercraft_core::{Incarnation, Node};
 

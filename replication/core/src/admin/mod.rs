@@ -16,7 +16,7 @@
 //!
 //! Any node answers the first five commands. A change of the membership or of the settings is for
 //! the leader, and the refusal of another node names the leader. A command about one node, such as
-//! `snapshot` or `recover`, acts on the node that receives it. A node that [waits](crate::start)
+//! `snapshot` or `recover`, acts on the node that receives it. A node that waits
 //! for its identity answers only `status` and `init`.
 //!
 //! Datagrams can be lost, duplicated or late, so a command describes the desired state and not an

@@ -133,8 +133,8 @@ pub struct StatusReport {
     #[prost(message, optional, tag = "180")]
     pub quota: Option<QuotaStatus>,
     /// Whether this replica's state has diverged, but is not being repaired because the majority
-    /// runs a different program. While this is set, it is not [safe to
-    /// stop](crate::operator::Overview::without) any node.
+    /// runs a different program. While this is set, it is not safe to
+    /// stop any node.
     #[prost(bool, tag = "75")]
     pub is_repair_held: bool,
     /// Whether a majority has confirmed the state of this replica since the process started.
@@ -257,7 +257,7 @@ impl StatusReport {
     /// Value of `role` for a node that is not yet a member of any cluster.
     pub(crate) const WAITING: &str = "waiting";
 
-    /// Whether the node is not a member yet, and [waits](crate::start) until it is added or a
+    /// Whether the node is not a member yet, and waits until it is added or a
     /// cluster begins. It then has no log, and [`Self::unready`] says what it waits for.
     pub fn is_waiting(&self) -> bool {
         self.role == Self::WAITING

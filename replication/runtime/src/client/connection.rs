@@ -6,8 +6,8 @@ use std::os::fd::BorrowedFd;
 use std::time::Duration;
 
 use bytes::Bytes;
+use hovercraft_admin::operator::Transport;
 use hovercraft_core::client::{Endpoint, EndpointOutput, LastError, Recipient};
-use hovercraft_core::operator::Transport;
 use r2p2::client::{Completion, Event, Kind, SubmitError, Ticket};
 use r2p2::{Address, Instant};
 use r2p2_seal::PacketProtector;

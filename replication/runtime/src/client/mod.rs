@@ -43,8 +43,8 @@ use r2p2_udp::SetupError;
 
 pub use blocking::Client;
 pub use connection::Connection;
+pub use hovercraft_admin::operator::{Accepted, BackupError, Copied, OperatorError, TransferError};
 pub use hovercraft_core::client::LastError;
-pub use hovercraft_core::operator::{Accepted, BackupError, Copied, OperatorError, TransferError};
 pub use operator::Operator;
 pub(crate) use operator::finish;
 pub use pipelined::PipelinedClient;
@@ -262,7 +262,7 @@ impl ClientOptions {
             },
             outstanding_max: self.outstanding_max,
             held_max: self.outstanding_max,
-            admin_max: hovercraft_core::operator::CHUNKS_IN_FLIGHT_MAX,
+            admin_max: hovercraft_admin::operator::CHUNKS_IN_FLIGHT_MAX,
             request_max: self.request_max,
             reply_max: self.reply_max,
             nonce_seed: (self.keys != KeySource::Insecure).then(crate::system::entropy::draw),

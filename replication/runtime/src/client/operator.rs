@@ -1,4 +1,4 @@
-//! Administration of a group over a socket. [`hovercraft_core::operator`] makes all decisions.
+//! Administration of a group over a socket. [`hovercraft_admin::operator`] makes all decisions.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -6,15 +6,15 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use hovercraft_admin::operator::{
+    self, Accepted, BackupError, ConfiguredNode, Copied, InitError, OperatorError, TransferError,
+};
+use hovercraft_admin::operator::{Overview, StopVerdict};
 use hovercraft_core::admin::{AdminCommand, MembersReport};
 use hovercraft_core::config::Mode;
 use hovercraft_core::id::NodeId;
 use hovercraft_core::membership::Addresses;
 use hovercraft_core::node::StatusReport;
-use hovercraft_core::operator::{
-    self, Accepted, BackupError, ConfiguredNode, Copied, InitError, OperatorError, TransferError,
-};
-use hovercraft_core::operator::{Overview, StopVerdict};
 use hovercraft_core::service::Descriptor;
 use hovercraft_core::snapshot::SnapshotStore;
 use r2p2::Address;

@@ -64,12 +64,12 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
+pub use hovercraft_admin::operator::InitError;
+use hovercraft_admin::operator::OperatorError;
+use hovercraft_admin::start::Startup;
 pub use hovercraft_core::consensus::Role;
 use hovercraft_core::id::NodeId;
-pub use hovercraft_core::operator::InitError;
-use hovercraft_core::operator::OperatorError;
 use hovercraft_core::service::{IntoStateMachine, Machine, Versions};
-use hovercraft_core::start::Startup;
 use hovercraft_platform::thread::may_be_realtime;
 
 pub use error::{NodeError, StartError};

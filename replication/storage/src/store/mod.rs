@@ -186,7 +186,7 @@ impl DiskStorage {
     }
 
     /// Opens and loads the store of `node` in `path`. The first result tells the node's
-    /// [startup](hovercraft_core::start) procedure whether the data is intact, absent, damaged or
+    /// startup procedure whether the data is intact, absent, damaged or
     /// unreadable. The second is the store with its contents, or `None` if there is no store.
     pub fn find(
         path: &Path,

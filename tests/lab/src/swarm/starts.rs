@@ -15,8 +15,8 @@ use std::fmt;
 use std::rc::Rc;
 use std::time::Duration;
 
+use hovercraft_admin::operator::{ConfiguredNode, InitError};
 use hovercraft_core::message::Message;
-use hovercraft_core::operator::{ConfiguredNode, InitError};
 use hovercraft_core::{MemberId, Mode, Node, NodeId};
 use r2p2::client::{Kind, Outcome, Ticket};
 use rand::Rng;

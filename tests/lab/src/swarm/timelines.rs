@@ -16,9 +16,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use hovercraft_admin::operator::{Copied, OperatorError};
 use hovercraft_core::admin::AdminCommand;
 use hovercraft_core::client::{Event, Kind, Ticket};
-use hovercraft_core::operator::{Copied, OperatorError};
 use hovercraft_core::service::encode;
 use hovercraft_core::snapshot::{Opened, SnapshotStore as _};
 use hovercraft_core::storage::StorageError;

@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
+use hovercraft_admin::operator::Overview;
 use hovercraft_core::admin::Applicant;
 use hovercraft_core::membership::{ChangeError, MemberRole};
 use hovercraft_core::node::{CommandError, StopReason};
-use hovercraft_core::operator::Overview;
 use hovercraft_core::{Incarnation, MemberId, NodeId};
 use lab::Scenario;
 use simulator::registers::Request::Add;

@@ -1,8 +1,8 @@
 //! When `cluster recover` may act, and when it must not (protocol.md §3.7, §7.10).
 
+use hovercraft_admin::operator::OperatorError;
 use hovercraft_core::NodeId;
 use hovercraft_core::admin::{AdminCommand, MembersReport};
-use hovercraft_core::operator::OperatorError;
 use lab::Scenario;
 use simulator::Party;
 use simulator::swarm::late_commands::LateCommands;

@@ -5,8 +5,8 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use hovercraft_admin::operator::Overview;
 use hovercraft_core::node::{ChangedReplies, StatusReport, StopReason};
-use hovercraft_core::operator::Overview;
 use hovercraft_core::service::BoxError;
 use hovercraft_core::{Class, Context, LogIndex, NodeId, QueryContext, Reply, StateMachine};
 use lab::Scenario;

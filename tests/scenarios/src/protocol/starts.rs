@@ -1,10 +1,10 @@
 //! The start of a node over the network (protocol.md §7.5), and the backups of several timelines.
 
+use hovercraft_admin::operator::{ConfiguredNode, InitError};
 use hovercraft_core::NodeId;
 use hovercraft_core::admin::MembersReport;
 use hovercraft_core::backup::{BackupPlace, latest};
 use hovercraft_core::membership::MemberRole;
-use hovercraft_core::operator::{ConfiguredNode, InitError};
 use lab::Scenario;
 use simulator::swarm::terminal::{Purpose, Terminal};
 use simulator::world::{Launch, request_address};

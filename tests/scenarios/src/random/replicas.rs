@@ -3,8 +3,8 @@
 
 use std::time::Duration;
 
+use hovercraft_admin::operator::Overview;
 use hovercraft_core::node::StopReason;
-use hovercraft_core::operator::Overview;
 use hovercraft_core::{LogIndex, NodeId};
 use rand::Rng;
 use rand::seq::SliceRandom;

@@ -5,9 +5,9 @@ mod check;
 use std::process::ExitCode;
 
 use clap::Subcommand;
+use hovercraft_admin::operator::Overview;
 use hovercraft_core::NodeId;
 use hovercraft_core::node::StatusReport;
-use hovercraft_core::operator::Overview;
 use serde_json::{Value, json};
 
 use super::contact::{Contact, Options, no_leader, parse_node};

@@ -27,7 +27,7 @@ pub struct AdminRequest {
 
 impl AdminRequest {
     /// Creates the request from a message that has the header extension *admin*.
-    pub(crate) fn new(from: Address, message: Message) -> Self {
+    pub fn new(from: Address, message: Message) -> Self {
         let Extensions { key, entry_index: nonce, .. } = message.extensions;
         Self { from, rid: message.rid, key, nonce, body: message.body }
     }
@@ -36,7 +36,7 @@ impl AdminRequest {
     ///
     /// # Errors
     /// The refusal to send, if the request is malformed or its key lacks the right.
-    pub(crate) fn decode(&self) -> Result<AdminMessage, AdminReply> {
+    pub fn decode(&self) -> Result<AdminMessage, AdminReply> {
         let may_operate = self.key.is_none_or(|key| key.may(ClientKey::OPERATE)) || mutated!(AnyClientOperates);
         match AdminMessage::decode(&self.body) {
             Ok(message)
@@ -54,7 +54,7 @@ impl AdminRequest {
 
     /// Splits the reply `body` into packets of at most `packet_max` bytes, and passes them to
     /// `send`. The reply's header carries `epoch`, the version number of the node's membership.
-    pub(crate) fn respond(&self, epoch: u64, body: &[u8], packet_max: usize, send: &mut dyn FnMut(Bytes)) {
+    pub fn respond(&self, epoch: u64, body: &[u8], packet_max: usize, send: &mut dyn FnMut(Bytes)) {
         let key = self.key.and_then(|key| ClientKey::of_reply(key.number));
         let (epoch, entry_index) = (Some(epoch), self.nonce);
         let extensions = Extensions { admin: true, epoch, key, entry_index, ..Extensions::default() };

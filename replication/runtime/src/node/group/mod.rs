@@ -12,12 +12,12 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, SystemTime};
 
+use hovercraft_admin::start::Startup;
 use hovercraft_core::applier::{Applier, ApplierConfig};
 use hovercraft_core::config::{Mode, NodeConfig};
 use hovercraft_core::id::MemberId;
 use hovercraft_core::node::{CounterValue, Destination, Node, Output, StatusReport, StopReason};
 use hovercraft_core::service::{Machine, UnixTime, Versions};
-use hovercraft_core::start::Startup;
 use hovercraft_core::storage::{Identity, Journal, MemoryJournal};
 use hovercraft_platform::machine::uptime;
 use hovercraft_platform::process::build_id;

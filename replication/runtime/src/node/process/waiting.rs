@@ -4,8 +4,8 @@ use std::collections::VecDeque;
 use std::io;
 
 use bytes::Bytes;
+use hovercraft_admin::start::Socket;
 use hovercraft_core::membership::{Addresses, Membership};
-use hovercraft_core::start::Socket;
 use r2p2::{Address, Instant};
 use r2p2_udp::datapath::{ReceiveBatch, TransmitBatch};
 
@@ -15,7 +15,7 @@ use super::{Endpoint, PEER_BUDGET};
 use crate::config::ClusterConfig;
 
 /// Reads and writes the sockets of an [`Endpoint`] while the node runs its
-/// [start](hovercraft_core::start) protocol. Meanwhile it tracks changes of the machine's
+/// [start](hovercraft_admin::start) protocol. Meanwhile it tracks changes of the machine's
 /// addresses.
 pub(crate) struct WaitingSockets<'a> {
     endpoint: &'a mut Endpoint,

@@ -1,4 +1,4 @@
-//! Determines the identity with which a node starts. [`hovercraft_core::start`] makes all decisions;
+//! Determines the identity with which a node starts. [`hovercraft_admin::start`] makes all decisions;
 //! this module reads the files for it, and carries out its writes and its datagrams.
 
 use std::io;
@@ -7,14 +7,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use hovercraft_admin::operator::Transport;
+use hovercraft_admin::start::{self, Found, Host, Refusal, Socket, Start, StartConfig, Startup, Write};
 use hovercraft_core::client::{Completion, Endpoint as ClientEndpoint};
 use hovercraft_core::config::Mode;
 use hovercraft_core::id::{GroupId, NodeId};
 use hovercraft_core::membership::{Addresses, UNCLAIMED};
 use hovercraft_core::node::StatusReport;
-use hovercraft_core::operator::Transport;
 use hovercraft_core::service::Versions;
-use hovercraft_core::start::{self, Found, Host, Refusal, Socket, Start, StartConfig, Startup, Write};
 use hovercraft_core::storage::{Data, Storage as _, StorageError, Stored, io_error};
 use hovercraft_platform::process::build_id;
 use hovercraft_storage::directory::MANIFEST;

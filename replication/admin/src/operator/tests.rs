@@ -1,15 +1,15 @@
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 
+use hovercraft_core::admin::AdminMessage;
+use hovercraft_core::client::{Contacts, EndpointOutput, Receivers, Recipient};
+use hovercraft_core::membership::Membership;
+use hovercraft_core::node::AdminRequest;
 use r2p2::client::ClientConfig;
 use r2p2::server::{Server, ServerConfig, ServerEvent, Via};
 use r2p2::wire::BASE_PACKET_MAX;
 
 use super::*;
-use crate::admin::AdminMessage;
-use crate::client::{Contacts, EndpointOutput, Receivers, Recipient};
-use crate::membership::Membership;
-use crate::node::AdminRequest;
 
 fn address(node: u16) -> Address {
     Address::new([10, 0, 0, 1], 7000 + node)

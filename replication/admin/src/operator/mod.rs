@@ -43,6 +43,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use hovercraft_core::admin::{
+    AdminCommand, AdminReply, Applicant, Chunk, ChunkReport, Founders, MembersReport, Operation, Precondition, Query,
+    RefusalReason, Release, ServiceReport, SnapshotsReport, cluster_of, node_id,
+};
+use hovercraft_core::client::{Endpoint, LastError};
+use hovercraft_core::id::{ClusterId, GroupId, Incarnation, LogIndex, MemberId, NodeId, Term};
+use hovercraft_core::membership::{Addresses, MemberRole, UNCLAIMED};
+use hovercraft_core::node::StatusReport;
+use hovercraft_core::service::Descriptor;
+use hovercraft_core::snapshot::{ChunkWindow, Sealed, SnapshotInfo, SnapshotStore};
 use prost::Message as _;
 use r2p2::client::{Completion, Outcome, SubmitError, Ticket};
 use r2p2::{Address, Instant};
@@ -50,16 +60,6 @@ use r2p2::{Address, Instant};
 pub use error::{BackupError, InitError, OperatorError, TransferError};
 pub use overview::{Overview, StopVerdict};
 
-use crate::admin::{
-    AdminCommand, AdminReply, Applicant, Chunk, ChunkReport, Founders, MembersReport, Operation, Precondition, Query,
-    RefusalReason, Release, ServiceReport, SnapshotsReport, cluster_of, node_id,
-};
-use crate::client::{Endpoint, LastError};
-use crate::id::{ClusterId, GroupId, Incarnation, LogIndex, MemberId, NodeId, Term};
-use crate::membership::{Addresses, MemberRole, UNCLAIMED};
-use crate::node::StatusReport;
-use crate::service::Descriptor;
-use crate::snapshot::{ChunkWindow, Sealed, SnapshotInfo, SnapshotStore};
 use pace::Pace;
 use target::Target;
 

@@ -1,10 +1,10 @@
 //! Decides which cluster an operator's command is for (protocol.md §7.10).
 
+use hovercraft_core::admin::MembersReport;
+use hovercraft_core::id::{ClusterId, GroupId};
 use r2p2::Address;
 
 use super::OperatorError;
-use crate::admin::MembersReport;
-use crate::id::{ClusterId, GroupId};
 
 /// The group that an operator's configuration names, and the cluster that its command has chosen.
 ///
@@ -90,8 +90,9 @@ fn leader_of(address: Address, report: &MembersReport) -> (ClusterId, Address) {
 
 #[cfg(test)]
 mod tests {
+    use hovercraft_core::id::NodeId;
+
     use super::*;
-    use crate::id::NodeId;
 
     fn report(port: u16, group: u32, cluster: u64, leader: Option<u16>) -> (Address, MembersReport) {
         let report = MembersReport {

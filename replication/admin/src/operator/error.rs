@@ -3,12 +3,11 @@
 use std::io;
 use std::time::Duration;
 
+use hovercraft_core::admin::{Refusal, RefusalReason};
+use hovercraft_core::id::{ClusterId, GroupId, NodeId};
+use hovercraft_core::storage::StorageError;
 use r2p2::Address;
 use r2p2::client::SubmitError;
-
-use crate::admin::{Refusal, RefusalReason};
-use crate::id::{ClusterId, GroupId, NodeId};
-use crate::storage::StorageError;
 
 /// Reason why an operator's command or query failed.
 #[derive(Debug, thiserror::Error)]

@@ -39,16 +39,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use hovercraft_core::admin::{AdminCommand, Applicant, MembersReport};
+use hovercraft_core::config::StaleStore;
+use hovercraft_core::id::{ClusterId, GroupId, Incarnation, MemberId, NodeId};
+use hovercraft_core::membership::{Addresses, HostName, MemberRole, Membership, UNCLAIMED};
+use hovercraft_core::node::StatusReport;
+use hovercraft_core::service::{Incompatibility, Versions};
+use hovercraft_core::storage::{Data, Identity};
 use r2p2::Address;
 
-use crate::admin::{AdminCommand, Applicant, MembersReport};
-use crate::config::StaleStore;
-use crate::id::{ClusterId, GroupId, Incarnation, MemberId, NodeId};
-use crate::membership::{Addresses, HostName, MemberRole, Membership, UNCLAIMED};
-use crate::node::StatusReport;
 use crate::operator::{Operator, OperatorError, Transport};
-use crate::service::{Incompatibility, Versions};
-use crate::storage::{Data, Identity};
 
 use listener::Listener;
 pub use refusal::Refusal;

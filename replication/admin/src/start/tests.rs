@@ -4,6 +4,9 @@ use std::net::Ipv4Addr;
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 
+use hovercraft_core::admin::{AdminMessage, AdminReply, Founders, Precondition, Query, RefusalReason, cluster_of};
+use hovercraft_core::client::{Contacts, Endpoint, Receivers};
+use hovercraft_core::config::NodeConfig;
 use prost::Message as _;
 use r2p2::Instant;
 use r2p2::client::{ClientConfig, Completion};
@@ -11,9 +14,6 @@ use r2p2::message::{MessageHead, write_packets};
 use r2p2::wire::{ClientKey, Extensions, MessageType, Packet, Policy};
 
 use super::*;
-use crate::admin::{AdminMessage, AdminReply, Founders, Precondition, Query, RefusalReason, cluster_of};
-use crate::client::{Contacts, Endpoint, Receivers};
-use crate::config::NodeConfig;
 
 const PROOF: StaleStore = StaleStore::RolledBack { by: NodeId(2), stored: 40 };
 const BOOT_ID: u64 = 5;

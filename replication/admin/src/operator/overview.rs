@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use crate::admin::MembersReport;
-use crate::id::{ClusterId, MemberId, NodeId};
-use crate::membership::MemberRole;
-use crate::node::{LAG_MAX, StatusReport};
+use hovercraft_core::admin::MembersReport;
+use hovercraft_core::id::{ClusterId, MemberId, NodeId};
+use hovercraft_core::membership::MemberRole;
+use hovercraft_core::node::{LAG_MAX, StatusReport};
 
 /// The membership of a group, and the status reports that its nodes sent just afterwards.
 ///
@@ -239,13 +239,13 @@ const CHANGING: &str = "a change of the members or settings is in progress";
 mod tests {
     use std::net::Ipv4Addr;
 
+    use hovercraft_core::id::Incarnation;
+    use hovercraft_core::membership::MemberRole::{Joining, Leaving, Voter};
+    use hovercraft_core::membership::{Addresses, Member, Membership};
+    use hovercraft_core::node::PeerStatus;
     use r2p2::Address;
 
     use super::*;
-    use crate::id::Incarnation;
-    use crate::membership::MemberRole::{Joining, Leaving, Voter};
-    use crate::membership::{Addresses, Member, Membership};
-    use crate::node::PeerStatus;
 
     const PERMANENT: MemberRole = MemberRole::Learner { promote: false };
     const NEW: MemberRole = MemberRole::Learner { promote: true };

@@ -1,9 +1,9 @@
 //! The reasons why a node does not start, or not yet.
 
+use hovercraft_core::service::Incompatibility;
 use r2p2::Address;
 
 use crate::operator::OperatorError;
-use crate::service::Incompatibility;
 
 /// The reason why a node may not run. `E` is the error of its [`Host`](super::Host).
 #[derive(Debug)]

@@ -10,6 +10,14 @@ use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
+use hovercraft_core::admin::{
+    AdminCommand, AdminMessage, AdminReply, COMMAND_LEN_MAX, Founders, Query, RefusalReason, cluster_of,
+};
+use hovercraft_core::client::Endpoint;
+use hovercraft_core::id::{ClusterId, Incarnation, MemberId, NodeId};
+use hovercraft_core::membership::{MEMBERS_MAX, UNCLAIMED};
+use hovercraft_core::message::{Envelope, MembersQuery, Message};
+use hovercraft_core::node::{AdminRequest, StatusReport};
 use prost::Message as _;
 use r2p2::client::Completion;
 use r2p2::message::{MessageHead, write_packets};
@@ -19,14 +27,6 @@ use r2p2::{Address, Instant};
 
 use super::refusal::Wait;
 use super::{Host, Identity, Socket, StartConfig};
-use crate::admin::{
-    AdminCommand, AdminMessage, AdminReply, COMMAND_LEN_MAX, Founders, Query, RefusalReason, cluster_of,
-};
-use crate::client::Endpoint;
-use crate::id::{ClusterId, Incarnation, MemberId, NodeId};
-use crate::membership::{MEMBERS_MAX, UNCLAIMED};
-use crate::message::{Envelope, MembersQuery, Message};
-use crate::node::{AdminRequest, StatusReport};
 use crate::operator::Transport;
 
 /// The transport of the admin client (`Operator`) with which a starting node joins its cluster.
