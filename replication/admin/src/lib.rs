@@ -3,7 +3,9 @@
 //! `hovercraft-core` defines that protocol and answers it. Like that crate, this one performs
 //! no I/O and reads no clock. The runtime drives it over sockets, and the simulator in virtual time.
 //!
-//! No request executes this code, so it needs no optimization.
+//! No request executes this code, so it needs no optimization. But generic code, and the body of an
+//! `async fn`, are compiled in each crate that uses them, with the optimization of that crate. So the
+//! drivers are trait objects here, and large asynchronous functions return a [`BoxFuture`].
 
 #![forbid(unsafe_code)]
 
@@ -27,3 +29,9 @@ macro_rules! mutated {
 
 pub mod operator;
 pub mod start;
+
+use std::pin::Pin;
+
+/// A future whose type is hidden, so that a trait object can return it, and so that its code is not
+/// compiled in the crate that polls it.
+pub type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + 'a>>;

@@ -45,7 +45,7 @@ impl Backups {
         self.promised = if from.is_none() { world.acknowledged() } else { 0 };
         self.terminal.start(world, "backup", from, async move |operator| {
             let mut snapshot_store = MemorySnapshotStore::new();
-            let copied = operator.backup(from.map(NodeId), &mut snapshot_store, UNLIMITED, |_, _| {}).await?;
+            let copied = operator.backup(from.map(NodeId), &mut snapshot_store, UNLIMITED, &mut |_, _| {}).await?;
             Ok((copied, snapshot_store))
         });
     }

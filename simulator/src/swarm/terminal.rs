@@ -12,6 +12,7 @@ use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use std::{fmt, io, mem};
 
+use hovercraft_admin::BoxFuture;
 use hovercraft_admin::operator::{Operator, Transport};
 use hovercraft_core::client::{Completion, Endpoint};
 use r2p2::Instant;
@@ -142,18 +143,18 @@ impl Transport for Link {
         self.0.borrow().now
     }
 
-    fn with_endpoint<R>(&mut self, call: impl FnOnce(&mut Endpoint, Instant) -> R) -> R {
+    fn lend_endpoint(&mut self, call: &mut dyn FnMut(&mut Endpoint, Instant)) {
         let shared = &mut *self.0.borrow_mut();
-        call(&mut shared.endpoint, shared.local)
+        call(&mut shared.endpoint, shared.local);
     }
 
-    fn completions(&mut self, timeout: Duration) -> impl Future<Output = io::Result<Vec<Completion>>> {
+    fn completions(&mut self, timeout: Duration) -> BoxFuture<'_, io::Result<Vec<Completion>>> {
         let until = self.now() + timeout;
-        poll_fn(move |_| {
+        Box::pin(poll_fn(move |_| {
             let mut shared = self.0.borrow_mut();
             shared.until = until;
             let waits = shared.completions.is_empty() && shared.now < until;
             if waits { Poll::Pending } else { Poll::Ready(Ok(mem::take(&mut shared.completions))) }
-        })
+        }))
     }
 }

@@ -112,7 +112,7 @@ use outside::Outside;
 use process::{End, Process};
 use role_host::RoleHost;
 use seals::Thread;
-use starter::{Action, Crashed, Decision};
+use starter::{Action, Decision};
 use timer::Timer;
 use transit::Datagram;
 
@@ -683,7 +683,7 @@ impl World {
                 "has joined a cluster that has ended"
             }
             Ok(startup) => return self.run_node(startup),
-            Err(Refusal::Host(Crashed)) => {
+            Err(Refusal::Host(_)) => {
                 self.count("launches_crashed");
                 if !self.config.node.durable {
                     self.hosts[slot(id)].replace_disk(&self.config);

@@ -13,9 +13,11 @@ use std::time::Duration;
 use std::{io, mem};
 
 use bytes::Bytes;
+use hovercraft_admin::BoxFuture;
 use hovercraft_admin::operator::Transport;
 use hovercraft_admin::start::{self, Found, Refusal, Socket, Start, StartConfig, Startup, Write};
 use hovercraft_core::client::{Completion, Contacts, Endpoint, EndpointOutput, Receivers, Recipient};
+use hovercraft_core::service::BoxError;
 use hovercraft_core::{Addresses, NodeId};
 use r2p2::client::ClientConfig;
 use r2p2::{Address, Instant};
@@ -68,11 +70,12 @@ impl Default for Launch {
 }
 
 /// The death of a process during its start.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Crashed;
+#[derive(Debug, thiserror::Error)]
+#[error("the process has died during its start")]
+struct Crashed;
 
 /// The result of a start.
-pub(super) type Decision = Result<Startup, Refusal<Crashed>>;
+pub(super) type Decision = Result<Startup, Refusal>;
 
 /// An instruction of [`Starter::poll`] to the world.
 #[derive(Debug)]
@@ -257,9 +260,9 @@ impl Link {
     }
 
     /// Draws whether the process dies now.
-    fn survive(&self) -> Result<(), Crashed> {
+    fn survive(&self) -> Result<(), BoxError> {
         let shared = &mut *self.0.borrow_mut();
-        if shared.rng.random_bool(shared.launch.crashes) { Err(Crashed) } else { Ok(()) }
+        if shared.rng.random_bool(shared.launch.crashes) { Err(Crashed.into()) } else { Ok(()) }
     }
 }
 
@@ -269,20 +272,20 @@ impl Transport for Link {
         Instant::ZERO + shared.now.since(Instant::ZERO) * shared.launch.speed
     }
 
-    fn with_endpoint<R>(&mut self, call: impl FnOnce(&mut Endpoint, Instant) -> R) -> R {
+    fn lend_endpoint(&mut self, call: &mut dyn FnMut(&mut Endpoint, Instant)) {
         let shared = &mut *self.0.borrow_mut();
-        call(&mut shared.endpoint, shared.now)
+        call(&mut shared.endpoint, shared.now);
     }
 
-    async fn completions(&mut self, timeout: Duration) -> io::Result<Vec<Completion>> {
-        self.wait(timeout, |shared| !shared.completions.is_empty() || !shared.received.is_empty()).await;
-        Ok(mem::take(&mut self.0.borrow_mut().completions))
+    fn completions(&mut self, timeout: Duration) -> BoxFuture<'_, io::Result<Vec<Completion>>> {
+        Box::pin(async move {
+            self.wait(timeout, |shared| !shared.completions.is_empty() || !shared.received.is_empty()).await;
+            Ok(mem::take(&mut self.0.borrow_mut().completions))
+        })
     }
 }
 
 impl start::Host for Link {
-    type Error = Crashed;
-
     fn addresses(&self) -> Addresses {
         self.0.borrow().addresses
     }
@@ -299,15 +302,17 @@ impl start::Host for Link {
         false
     }
 
-    async fn write(&mut self, write: Write) -> Result<(), Crashed> {
-        let duration = {
-            let rng = &mut self.0.borrow_mut().rng;
-            if rng.random_bool(SLOW.1) { SLOW.0 } else { SOON }.mul_f64(rng.random())
-        };
-        self.wait(duration, |shared| shared.launch.is_prompt).await;
-        self.survive()?;
-        self.0.borrow_mut().actions.push_back(Action::Write(write));
-        self.flush().await;
-        Ok(())
+    fn write(&mut self, write: Write) -> BoxFuture<'_, Result<(), BoxError>> {
+        Box::pin(async move {
+            let duration = {
+                let rng = &mut self.0.borrow_mut().rng;
+                if rng.random_bool(SLOW.1) { SLOW.0 } else { SOON }.mul_f64(rng.random())
+            };
+            self.wait(duration, |shared| shared.launch.is_prompt).await;
+            self.survive()?;
+            self.0.borrow_mut().actions.push_back(Action::Write(write));
+            self.flush().await;
+            Ok(())
+        })
     }
 }

@@ -2,14 +2,14 @@
 //! and backups (protocol.md §7.6, §7.10).
 //!
 //! # Contract
-//! An [`Operator`] runs one command at a time. Each command is an `async` method, so that the
+//! An [`Operator`] runs one command at a time. Each command is `async` code, so that the
 //! compiler derives its state machine. A command needs no executor and no waker, because it waits
 //! only in [`Transport::completions`].
 //!
 //! | direction | what | through |
 //! |---|---|---|
 //! | in | the time | [`Transport::now`] |
-//! | in and out | datagrams | the [`Endpoint`] of the transport, which its driver connects to a network |
+//! | in and out | datagrams | the [`Endpoint`](hovercraft_core::client::Endpoint) of the transport, which its driver connects to a network |
 //! | out | progress, and the chunks of a backup | arguments of the command |
 //! | out | the result | the future of the command |
 //!
@@ -36,9 +36,10 @@ mod error;
 mod overview;
 mod pace;
 mod target;
+mod transport;
 
 use std::collections::BTreeMap;
-use std::io;
+use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -47,7 +48,7 @@ use hovercraft_core::admin::{
     AdminCommand, AdminReply, Applicant, Chunk, ChunkReport, Founders, MembersReport, Operation, Precondition, Query,
     RefusalReason, Release, ServiceReport, SnapshotsReport, cluster_of, node_id,
 };
-use hovercraft_core::client::{Endpoint, LastError};
+use hovercraft_core::client::LastError;
 use hovercraft_core::id::{ClusterId, GroupId, Incarnation, LogIndex, MemberId, NodeId, Term};
 use hovercraft_core::membership::{Addresses, MemberRole, UNCLAIMED};
 use hovercraft_core::node::StatusReport;
@@ -59,7 +60,9 @@ use r2p2::{Address, Instant};
 
 pub use error::{BackupError, InitError, OperatorError, TransferError};
 pub use overview::{Overview, StopVerdict};
+pub use transport::Transport;
 
+use crate::BoxFuture;
 use pace::Pace;
 use target::Target;
 
@@ -80,34 +83,21 @@ const GRACE_FOR_CHOICE: Duration = Duration::from_millis(100);
 /// hear from all followers.
 const REFUSAL_LASTS: Duration = Duration::from_millis(500);
 
-/// The network access and the clock with which administrative commands run. An implementation
-/// connects a client endpoint to the network.
-pub trait Transport {
-    /// Returns the time by which the operator measures its pauses and time limits.
-    fn now(&self) -> Instant;
-
-    /// Runs `call` with the client endpoint and the current time, and returns its result. Packets
-    /// that the endpoint queues are sent during the next call of
-    /// [`completions`](Self::completions).
-    fn with_endpoint<R>(&mut self, call: impl FnOnce(&mut Endpoint, Instant) -> R) -> R;
-
-    /// Sends and receives until a request has ended, for at most `timeout`. Returns all requests
-    /// that have ended since the last call.
-    fn completions(&mut self, timeout: Duration) -> impl Future<Output = io::Result<Vec<Completion>>>;
-}
-
 /// The admin client: sends administrative commands to a group and reads the status of its nodes.
 ///
-/// It learns the members from any running node among the [seeds](Endpoint::seeds), and the leader
+/// It learns the members from any running node among the [seeds](hovercraft_core::client::Endpoint::seeds), and the leader
 /// from any node that answers.
+///
+/// The commands are methods of `Operator<dyn Transport>`, so they are compiled once for all
+/// transports. An `Operator<T>` dereferences to that type, as a `Vec` does to a slice.
 #[derive(Debug)]
-pub struct Operator<T> {
-    transport: T,
+pub struct Operator<T: ?Sized> {
     /// The `requests` addresses of the members in the last membership report. They are asked in
     /// addition to the seeds, because a command may remove all seed nodes.
     learnt: Vec<Address>,
     target: Target,
     pace: Pace,
+    transport: T,
 }
 
 /// The test by which an operator recognises that a command has taken effect.
@@ -184,14 +174,8 @@ impl<T: Transport> Operator<T> {
     /// Creates a client that sends administrative commands to a cluster through `transport`. This
     /// call sends nothing.
     pub fn new(mut transport: T) -> Self {
-        let target = Target::new(transport.with_endpoint(|endpoint, _| endpoint.group_id()));
-        Self { transport, learnt: Vec::new(), target, pace: Pace::default() }
-    }
-
-    /// Lets the next command choose its cluster again. Otherwise all commands of this operator go to
-    /// the cluster that the first one has chosen.
-    pub fn forget_cluster(&mut self) {
-        self.target.choose(ClusterId::UNKNOWN);
+        let group = <dyn Transport>::with_endpoint(&mut transport, |endpoint, _| endpoint.group_id());
+        Self { learnt: Vec::new(), target: Target::new(group), pace: Pace::default(), transport }
     }
 
     /// Returns another cluster of the group that has answered when this operator chose its cluster,
@@ -203,6 +187,28 @@ impl<T: Transport> Operator<T> {
     /// Returns the transport.
     pub(crate) fn transport_mut(&mut self) -> &mut T {
         &mut self.transport
+    }
+}
+
+impl<T: Transport + 'static> Deref for Operator<T> {
+    type Target = Operator<dyn Transport>;
+
+    fn deref(&self) -> &Self::Target {
+        self
+    }
+}
+
+impl<T: Transport + 'static> DerefMut for Operator<T> {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        self
+    }
+}
+
+impl Operator<dyn Transport + '_> {
+    /// Lets the next command choose its cluster again. Otherwise all commands of this operator go to
+    /// the cluster that the first one has chosen.
+    pub fn forget_cluster(&mut self) {
+        self.target.choose(ClusterId::UNKNOWN);
     }
 
     /// Sets the members' `requests` addresses that the next membership query asks in addition to
@@ -232,44 +238,46 @@ impl<T: Transport> Operator<T> {
     /// [`OperatorError::NoReply`] if no node has answered, and [`OperatorError::TwoClusters`] if the
     /// choice is ambiguous. If the only answers came from nodes that are waiting for a cluster, or that
     /// belong to another group or cluster, the error says so.
-    pub async fn members(&mut self, timeout: Duration) -> Result<MembersReport, OperatorError> {
-        let end = self.now() + timeout;
-        let mut newest: Option<MembersReport> = None;
-        // The last round may be too short for any reply, so earlier refusals are kept.
-        let mut refusals = BTreeMap::new();
-        loop {
-            let known = self.known_addresses();
-            let target = self.target;
-            let grace = if target.is_chosen() { GRACE } else { GRACE_FOR_CHOICE };
-            let grace_after = |replies: &Replies| is_agreed(&reports_for(target, replies)).then_some(grace);
-            let timeout = end.since(self.now()).min(TIMEOUT);
-            let replies = self.ask_until(&known, Query::Members.encode(), timeout, grace_after).await?;
+    pub fn members(&mut self, timeout: Duration) -> BoxFuture<'_, Result<MembersReport, OperatorError>> {
+        Box::pin(async move {
+            let end = self.now() + timeout;
+            let mut newest: Option<MembersReport> = None;
+            // The last round may be too short for any reply, so earlier refusals are kept.
+            let mut refusals = BTreeMap::new();
+            loop {
+                let known = self.known_addresses();
+                let target = self.target;
+                let grace = if target.is_chosen() { GRACE } else { GRACE_FOR_CHOICE };
+                let grace_after = |replies: &Replies| is_agreed(&reports_for(target, replies)).then_some(grace);
+                let timeout = end.since(self.now()).min(TIMEOUT);
+                let replies = self.ask_until(&known, Query::Members.encode(), timeout, grace_after).await?;
 
-            self.target.choose_among(&reports_for(target, &replies))?;
-            let reports = reports_for(self.target, &replies);
-            let earlier = newest.filter(|report| self.target.includes(report));
-            newest = reports.iter().map(|(_, report)| report.clone()).chain(earlier).max_by_key(order);
-            if let Some(report) = &newest {
-                self.learnt = report.membership.members.values().map(|member| member.addresses.requests).collect();
-                let has_asked_all = self.learnt.iter().all(|at| known.contains(at));
-                if report.leader.is_some() && (has_asked_all || is_agreed(&reports)) {
-                    return Ok(report.clone());
+                self.target.choose_among(&reports_for(target, &replies))?;
+                let reports = reports_for(self.target, &replies);
+                let earlier = newest.filter(|report| self.target.includes(report));
+                newest = reports.iter().map(|(_, report)| report.clone()).chain(earlier).max_by_key(order);
+                if let Some(report) = &newest {
+                    self.learnt = report.membership.members.values().map(|member| member.addresses.requests).collect();
+                    let has_asked_all = self.learnt.iter().all(|at| known.contains(at));
+                    if report.leader.is_some() && (has_asked_all || is_agreed(&reports)) {
+                        return Ok(report.clone());
+                    }
                 }
-            }
 
-            for (at, reply) in &replies {
-                match reply.as_ref().map(|reply| self.decode_members(*at, reply)) {
-                    None => {}
-                    Some(Ok(_) | Err(OperatorError::Unreadable { .. })) => _ = refusals.remove(at),
-                    Some(Err(refusal)) => _ = refusals.insert(*at, refusal),
+                for (at, reply) in &replies {
+                    match reply.as_ref().map(|reply| self.decode_members(*at, reply)) {
+                        None => {}
+                        Some(Ok(_) | Err(OperatorError::Unreadable { .. })) => _ = refusals.remove(at),
+                        Some(Err(refusal)) => _ = refusals.insert(*at, refusal),
+                    }
                 }
+                let have_all_refused = !known.is_empty() && known.iter().all(|at| refusals.contains_key(at));
+                if self.now() >= end || newest.is_none() && have_all_refused {
+                    return newest.ok_or_else(|| explain_absence(refusals.into_values().collect(), known));
+                }
+                self.pause().await?;
             }
-            let have_all_refused = !known.is_empty() && known.iter().all(|at| refusals.contains_key(at));
-            if self.now() >= end || newest.is_none() && have_all_refused {
-                return newest.ok_or_else(|| explain_absence(refusals.into_values().collect(), known));
-            }
-            self.pause().await?;
-        }
+        })
     }
 
     /// Returns the seeds, which change when their names get other addresses, and the last known members.
@@ -389,20 +397,26 @@ impl<T: Transport> Operator<T> {
     ///
     /// # Errors
     /// Why the command was refused, and what to do about it.
-    pub async fn command(&mut self, command: &AdminCommand, timeout: Duration) -> Result<Accepted, OperatorError> {
-        let end = self.now() + timeout;
-        let mut attempts = Attempts::default();
-        loop {
-            if let Some(report) = self.members_for(&mut attempts, end).await?
-                && let Some(accepted) = self.attempt(command, &report, &mut attempts, end).await?
-            {
-                return Ok(accepted);
+    pub fn command<'a>(
+        &'a mut self,
+        command: &'a AdminCommand,
+        timeout: Duration,
+    ) -> BoxFuture<'a, Result<Accepted, OperatorError>> {
+        Box::pin(async move {
+            let end = self.now() + timeout;
+            let mut attempts = Attempts::default();
+            loop {
+                if let Some(report) = self.members_for(&mut attempts, end).await?
+                    && let Some(accepted) = self.attempt(command, &report, &mut attempts, end).await?
+                {
+                    return Ok(accepted);
+                }
+                if let Some(failure) = attempts.failure.take_if(|_| self.now() >= end) {
+                    return Err(failure);
+                }
+                self.pause().await?;
             }
-            if let Some(failure) = attempts.failure.take_if(|_| self.now() >= end) {
-                return Err(failure);
-            }
-            self.pause().await?;
-        }
+        })
     }
 
     /// Returns the membership for the next attempt of a command. Returns `None` if no node answers,
@@ -724,93 +738,98 @@ impl<T: Transport> Operator<T> {
     /// [`Operator::command_to`]. If the node's state changes before the command arrives, the command is
     /// refused and not repeated, because the majority may have returned. After
     /// [`OperatorError::Undecided`], the node may have recovered, or still do so.
-    pub async fn recover(
+    pub fn recover(
         &mut self,
         node: NodeId,
         address: Address,
         timeout: Duration,
-    ) -> Result<Option<MembersReport>, OperatorError> {
-        let end = self.now() + timeout;
-        let has_recovered =
-            |report: &MembersReport| report.leader == Some(node) && report.membership.members.len() == 1;
-        self.forget_cluster();
-        let seen = self.members_of(address, timeout).await?;
-        if has_recovered(&seen) {
-            return Ok(Some(seen));
-        }
+    ) -> BoxFuture<'_, Result<Option<MembersReport>, OperatorError>> {
+        Box::pin(async move {
+            let end = self.now() + timeout;
+            let has_recovered =
+                |report: &MembersReport| report.leader == Some(node) && report.membership.members.len() == 1;
+            self.forget_cluster();
+            let seen = self.members_of(address, timeout).await?;
+            if has_recovered(&seen) {
+                return Ok(Some(seen));
+            }
 
-        self.learn(seen.membership.members.values().map(|member| member.addresses.requests).collect());
-        let known = self.known_addresses();
-        let replies = self.ask(&known, Query::Members.encode(), TIMEOUT).await?;
-        for (address, report) in reports_for(self.target, &replies) {
-            if let Some(leader) = report.leader {
-                return Err(OperatorError::HasLeader { address, leader });
+            self.learn(seen.membership.members.values().map(|member| member.addresses.requests).collect());
+            let known = self.known_addresses();
+            let replies = self.ask(&known, Query::Members.encode(), TIMEOUT).await?;
+            for (address, report) in reports_for(self.target, &replies) {
+                if let Some(leader) = report.leader {
+                    return Err(OperatorError::HasLeader { address, leader });
+                }
             }
-        }
 
-        // From here on, the node may have acted although its replies are lost.
-        let undecided =
-            |error: OperatorError| if error.is_silence() { OperatorError::Undecided(Box::new(error)) } else { error };
-        self.send(address, &AdminCommand::Recover(node.into()), seen.precondition(), timeout)
-            .await
-            .map_err(undecided)?;
-        loop {
-            let report = self.members_of(address, end.since(self.now()).max(STEADY)).await.map_err(undecided)?;
-            if has_recovered(&report) {
-                return Ok(Some(report));
+            // From here on, the node may have acted although its replies are lost.
+            let undecided = |error: OperatorError| {
+                if error.is_silence() { OperatorError::Undecided(Box::new(error)) } else { error }
+            };
+            self.send(address, &AdminCommand::Recover(node.into()), seen.precondition(), timeout)
+                .await
+                .map_err(undecided)?;
+            loop {
+                let report = self.members_of(address, end.since(self.now()).max(STEADY)).await.map_err(undecided)?;
+                if has_recovered(&report) {
+                    return Ok(Some(report));
+                }
+                if self.now() >= end {
+                    return Ok(None);
+                }
+                self.pause().await?;
             }
-            if self.now() >= end {
-                return Ok(None);
-            }
-            self.pause().await?;
-        }
+        })
     }
 
     /// Sends a command to the current leader again and again, until `goal` is reached or `timeout`
     /// has passed.
-    async fn insist(
-        &mut self,
-        command: &AdminCommand,
+    fn insist<'a>(
+        &'a mut self,
+        command: &'a AdminCommand,
         timeout: Duration,
-        mut goal: Goal<'_>,
-    ) -> Result<MembersReport, OperatorError> {
-        let end = self.now() + timeout;
-        let mut attempts = Attempts::default();
-        // When the command was last accepted, and in which term.
-        let mut accepted: Option<(Instant, Term)> = None;
-        // An older membership proves nothing. A node that lags behind may report one from before a
-        // node joined, which looks like the result of its removal.
-        let mut epoch_min = 0;
-        loop {
-            if let Some(report) = self.members_for(&mut attempts, end).await? {
-                // Only the leader can tell whether the present state contradicts a command. But a
-                // transfer whose reply was lost must not be repeated: the new leader would obey.
-                let is_transfer = matches!(command, AdminCommand::Transfer(_));
-                if (accepted.is_some() || is_transfer && attempts.failure.is_some())
-                    && report.membership.epoch >= epoch_min
-                    && self.is_reached(&mut goal, &report).await?
-                {
-                    return Ok(report);
-                }
-                let now = self.now();
-                let is_due = accepted.is_none_or(|(at, term)| term != report.term || now.since(at) >= RETRY_AFTER);
-                if is_due
-                    && let Some(Accepted { epoch, .. }) = self.attempt(command, &report, &mut attempts, end).await?
-                {
-                    if matches!(command, AdminCommand::Add(_) | AdminCommand::Remove(_)) {
-                        epoch_min = epoch;
+        mut goal: Goal<'a>,
+    ) -> BoxFuture<'a, Result<MembersReport, OperatorError>> {
+        Box::pin(async move {
+            let end = self.now() + timeout;
+            let mut attempts = Attempts::default();
+            // When the command was last accepted, and in which term.
+            let mut accepted: Option<(Instant, Term)> = None;
+            // An older membership proves nothing. A node that lags behind may report one from before a
+            // node joined, which looks like the result of its removal.
+            let mut epoch_min = 0;
+            loop {
+                if let Some(report) = self.members_for(&mut attempts, end).await? {
+                    // Only the leader can tell whether the present state contradicts a command. But a
+                    // transfer whose reply was lost must not be repeated: the new leader would obey.
+                    let is_transfer = matches!(command, AdminCommand::Transfer(_));
+                    if (accepted.is_some() || is_transfer && attempts.failure.is_some())
+                        && report.membership.epoch >= epoch_min
+                        && self.is_reached(&mut goal, &report).await?
+                    {
+                        return Ok(report);
                     }
-                    accepted = Some((self.now(), report.term));
-                    attempts.failure = Some(OperatorError::NotYet { epoch: report.membership.epoch });
-                    continue;
+                    let now = self.now();
+                    let is_due = accepted.is_none_or(|(at, term)| term != report.term || now.since(at) >= RETRY_AFTER);
+                    if is_due
+                        && let Some(Accepted { epoch, .. }) = self.attempt(command, &report, &mut attempts, end).await?
+                    {
+                        if matches!(command, AdminCommand::Add(_) | AdminCommand::Remove(_)) {
+                            epoch_min = epoch;
+                        }
+                        accepted = Some((self.now(), report.term));
+                        attempts.failure = Some(OperatorError::NotYet { epoch: report.membership.epoch });
+                        continue;
+                    }
                 }
+                if let Some(failure) = attempts.failure.take_if(|_| self.now() >= end) {
+                    let is_open = attempts.may_have_begun && !matches!(failure, OperatorError::NotYet { .. });
+                    return Err(if is_open { OperatorError::Undecided(Box::new(failure)) } else { failure });
+                }
+                self.pause().await?;
             }
-            if let Some(failure) = attempts.failure.take_if(|_| self.now() >= end) {
-                let is_open = attempts.may_have_begun && !matches!(failure, OperatorError::NotYet { .. });
-                return Err(if is_open { OperatorError::Undecided(Box::new(failure)) } else { failure });
-            }
-            self.pause().await?;
-        }
+        })
     }
 
     /// Whether an operator's command has taken effect. `goal` tests either the membership in
@@ -849,10 +868,17 @@ impl<T: Transport> Operator<T> {
     }
 
     /// Sends a request to one node and returns its reply.
-    async fn ask_one(&mut self, address: Address, request: Bytes, timeout: Duration) -> Result<Bytes, OperatorError> {
-        let reply = self.ask(&[address], request, timeout).await?.pop().and_then(|(_, reply)| reply);
-        let reply = reply.ok_or(OperatorError::NoReply { asked: vec![address] })?;
-        AdminReply::waiting(&reply).map_or(Ok(reply), |refusal| Err(OperatorError::Waiting(refusal.text)))
+    fn ask_one(
+        &mut self,
+        address: Address,
+        request: Bytes,
+        timeout: Duration,
+    ) -> BoxFuture<'_, Result<Bytes, OperatorError>> {
+        Box::pin(async move {
+            let reply = self.ask(&[address], request, timeout).await?.pop().and_then(|(_, reply)| reply);
+            let reply = reply.ok_or(OperatorError::NoReply { asked: vec![address] })?;
+            AdminReply::waiting(&reply).map_or(Ok(reply), |refusal| Err(OperatorError::Waiting(refusal.text)))
+        })
     }
 
     /// Sends a request to several nodes at once. Each has `timeout` to answer; the result of a
@@ -995,7 +1021,7 @@ pub struct ConfiguredNode {
 }
 
 /// Initialization of a new cluster (protocol.md §7.5).
-impl<T: Transport> Operator<T> {
+impl Operator<dyn Transport + '_> {
     /// Forms a new cluster from the processes that are waiting at the addresses in `nodes`. Returns
     /// the first leader's membership report, once all these processes have stored their identities.
     ///
@@ -1005,46 +1031,48 @@ impl<T: Transport> Operator<T> {
     ///
     /// # Errors
     /// If no cluster was formed within `timeout`, or if the outcome is unknown.
-    pub async fn init(
-        &mut self,
-        nodes: &[ConfiguredNode],
-        without: &[NodeId],
+    pub fn init<'a>(
+        &'a mut self,
+        nodes: &'a [ConfiguredNode],
+        without: &'a [NodeId],
         timeout: Duration,
-    ) -> Result<MembersReport, InitError> {
-        let end = self.now() + timeout;
-        if let Some(node) = without.iter().find(|node| nodes.iter().all(|known| known.node != **node)) {
-            return Err(InitError::Mismatch(format!("the configuration has no node {node}")));
-        }
-        let first = || nodes.iter().filter(|node| !node.joins);
-        let (given_up, all) = (first().filter(|node| without.contains(&node.node)).count(), first().count());
-        if 2 * given_up >= all {
-            let why = format!("without {given_up} of the {all} first members, no majority of them is left");
-            return Err(InitError::Mismatch(why));
-        }
-        // One round does not show that all nodes were without data at the same time. A node may have
-        // got the data after it was asked, from one that has lost it before it was asked.
-        let mut before = None;
-        let boot_ids = loop {
-            match self.waiting_processes(nodes, without).await {
-                Ok(found) if before.as_ref() == Some(&found) => break found,
-                Ok(_) if self.now() >= end + STEADY => {
-                    return Err(InitError::Mismatch("the nodes restart again and again".to_owned()));
-                }
-                Ok(found) => before = Some(found),
-                Err(InitError::Silent(_) | InitError::HearsData(_)) if self.now() < end => self.pause().await?,
-                Err(error) => return Err(error),
+    ) -> BoxFuture<'a, Result<MembersReport, InitError>> {
+        Box::pin(async move {
+            let end = self.now() + timeout;
+            if let Some(node) = without.iter().find(|node| nodes.iter().all(|known| known.node != **node)) {
+                return Err(InitError::Mismatch(format!("the configuration has no node {node}")));
             }
-        };
-        let named = first().filter(|node| boot_ids[&node.node] != UNCLAIMED);
-        let named: Vec<Address> = named.map(|node| node.address).collect();
-        let end = end.max(self.now() + STEADY);
-        // One node decides between two commands that name different processes.
-        let command = AdminCommand::Init(Founders::new(&boot_ids));
-        match self.send(named[0], &command, Precondition::default(), end.since(self.now())).await {
-            Ok(_) => self.complete_init(&named, &boot_ids, end).await.map_err(InitError::Incomplete),
-            Err(error @ OperatorError::NoReply { .. }) => Err(InitError::Incomplete(error)),
-            Err(error) => Err(error.into()),
-        }
+            let first = || nodes.iter().filter(|node| !node.joins);
+            let (given_up, all) = (first().filter(|node| without.contains(&node.node)).count(), first().count());
+            if 2 * given_up >= all {
+                let why = format!("without {given_up} of the {all} first members, no majority of them is left");
+                return Err(InitError::Mismatch(why));
+            }
+            // One round does not show that all nodes were without data at the same time. A node may have
+            // got the data after it was asked, from one that has lost it before it was asked.
+            let mut before = None;
+            let boot_ids = loop {
+                match self.waiting_processes(nodes, without).await {
+                    Ok(found) if before.as_ref() == Some(&found) => break found,
+                    Ok(_) if self.now() >= end + STEADY => {
+                        return Err(InitError::Mismatch("the nodes restart again and again".to_owned()));
+                    }
+                    Ok(found) => before = Some(found),
+                    Err(InitError::Silent(_) | InitError::HearsData(_)) if self.now() < end => self.pause().await?,
+                    Err(error) => return Err(error),
+                }
+            };
+            let named = first().filter(|node| boot_ids[&node.node] != UNCLAIMED);
+            let named: Vec<Address> = named.map(|node| node.address).collect();
+            let end = end.max(self.now() + STEADY);
+            // One node decides between two commands that name different processes.
+            let command = AdminCommand::Init(Founders::new(&boot_ids));
+            match self.send(named[0], &command, Precondition::default(), end.since(self.now())).await {
+                Ok(_) => self.complete_init(&named, &boot_ids, end).await.map_err(InitError::Incomplete),
+                Err(error @ OperatorError::NoReply { .. }) => Err(InitError::Incomplete(error)),
+                Err(error) => Err(error.into()),
+            }
+        })
     }
 
     /// Asks each node once for its status, and returns the random id (boot id) of each initial
@@ -1117,23 +1145,26 @@ impl<T: Transport> Operator<T> {
 
 /// Questions about a whole group, for example between two steps of an upgrade: whether its members
 /// are ready, and whether one of them can stop. [`Overview`] decides both.
-impl<T: Transport> Operator<T> {
+impl Operator<dyn Transport + '_> {
     /// Asks for the members, and then each of them for its status. Does not wait for a leader.
     ///
     /// # Errors
     /// [`OperatorError::NoReply`] if no node answers within `timeout`.
-    pub async fn overview(&mut self, timeout: Duration) -> Result<Overview, OperatorError> {
-        let end = self.now() + timeout;
-        let members = loop {
-            match self.members(TIMEOUT.min(timeout)).await {
-                Err(error) if error.is_silence() && self.now() < end => self.pause().await?,
-                members => break members?,
-            }
-        };
-        let addresses: Vec<_> = members.membership.members.values().map(|member| member.addresses.requests).collect();
-        let replies = self.ask(&addresses, Query::Status.encode(), TIMEOUT.min(timeout)).await?;
-        let statuses = replies.into_iter().filter_map(|(_, reply)| StatusReport::decode(reply?).ok());
-        Ok(Overview::new(members, statuses.collect()))
+    pub fn overview(&mut self, timeout: Duration) -> BoxFuture<'_, Result<Overview, OperatorError>> {
+        Box::pin(async move {
+            let end = self.now() + timeout;
+            let members = loop {
+                match self.members(TIMEOUT.min(timeout)).await {
+                    Err(error) if error.is_silence() && self.now() < end => self.pause().await?,
+                    members => break members?,
+                }
+            };
+            let addresses: Vec<_> =
+                members.membership.members.values().map(|member| member.addresses.requests).collect();
+            let replies = self.ask(&addresses, Query::Status.encode(), TIMEOUT.min(timeout)).await?;
+            let statuses = replies.into_iter().filter_map(|(_, reply)| StatusReport::decode(reply?).ok());
+            Ok(Overview::new(members, statuses.collect()))
+        })
     }
 
     /// Waits until `node` is ready; with `None`, until all members are ready and no node is being
@@ -1206,7 +1237,7 @@ pub struct Copied {
 }
 
 /// Snapshots on demand, and backups: copies of a snapshot from a running node.
-impl<T: Transport> Operator<T> {
+impl Operator<dyn Transport + '_> {
     /// Tells `node` to begin a snapshot; with `None`, all members. Returns one result for each node
     /// that was asked, except for a node that is removed meanwhile.
     ///
@@ -1259,38 +1290,40 @@ impl<T: Transport> Operator<T> {
     /// # Errors
     /// Why the backup failed, or was not complete after `timeout`. It also fails if it has no node
     /// to copy from for 10 seconds.
-    pub async fn backup(
-        &mut self,
+    pub fn backup<'a>(
+        &'a mut self,
         from: Option<NodeId>,
-        snapshot_store: &mut dyn SnapshotStore,
+        snapshot_store: &'a mut dyn SnapshotStore,
         timeout: Duration,
-        mut progress: impl FnMut(u64, u64),
-    ) -> Result<Copied, BackupError> {
-        let end = self.now() + timeout;
-        let mut search_end = end.min(self.now() + SEARCH_MAX);
-        loop {
-            if let Some(node) = from {
-                self.choose_cluster_of(node).await?;
-            }
-            let overview = self.overview(search_end.since(self.now()).max(TIMEOUT)).await;
-            let chosen = overview.map_err(BackupError::from).and_then(|overview| source(&overview, from));
-            let copied = match chosen {
-                Ok(source) => {
-                    let copied = self.attempt_backup(source, from.is_none(), snapshot_store, end, &mut progress).await;
-                    search_end = end.min(self.now() + SEARCH_MAX);
-                    copied
+        progress: &'a mut dyn FnMut(u64, u64),
+    ) -> BoxFuture<'a, Result<Copied, BackupError>> {
+        Box::pin(async move {
+            let end = self.now() + timeout;
+            let mut search_end = end.min(self.now() + SEARCH_MAX);
+            loop {
+                if let Some(node) = from {
+                    self.choose_cluster_of(node).await?;
                 }
-                Err(error) => Err(error),
-            };
-            match copied {
-                Ok(copied) => return Ok(copied),
-                Err(error) if error.may_pass() && self.now() < search_end => self.pause().await?,
-                Err(error) => {
-                    snapshot_store.abandon()?;
-                    return Err(error);
+                let overview = self.overview(search_end.since(self.now()).max(TIMEOUT)).await;
+                let chosen = overview.map_err(BackupError::from).and_then(|overview| source(&overview, from));
+                let copied = match chosen {
+                    Ok(source) => {
+                        let copied = self.attempt_backup(source, from.is_none(), snapshot_store, end, progress).await;
+                        search_end = end.min(self.now() + SEARCH_MAX);
+                        copied
+                    }
+                    Err(error) => Err(error),
+                };
+                match copied {
+                    Ok(copied) => return Ok(copied),
+                    Err(error) if error.may_pass() && self.now() < search_end => self.pause().await?,
+                    Err(error) => {
+                        snapshot_store.abandon()?;
+                        return Err(error);
+                    }
                 }
             }
-        }
+        })
     }
 
     async fn attempt_backup(

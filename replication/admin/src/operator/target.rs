@@ -4,7 +4,7 @@ use hovercraft_core::admin::MembersReport;
 use hovercraft_core::id::{ClusterId, GroupId};
 use r2p2::Address;
 
-use super::OperatorError;
+use super::error::OperatorError;
 
 /// The group that an operator's configuration names, and the cluster that its command has chosen.
 ///

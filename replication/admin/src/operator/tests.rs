@@ -1,8 +1,9 @@
+use std::io;
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 
 use hovercraft_core::admin::AdminMessage;
-use hovercraft_core::client::{Contacts, EndpointOutput, Receivers, Recipient};
+use hovercraft_core::client::{Contacts, Endpoint, EndpointOutput, Receivers, Recipient};
 use hovercraft_core::membership::Membership;
 use hovercraft_core::node::AdminRequest;
 use r2p2::client::ClientConfig;
@@ -48,24 +49,26 @@ impl Transport for Network {
         self.now
     }
 
-    fn with_endpoint<R>(&mut self, call: impl FnOnce(&mut Endpoint, Instant) -> R) -> R {
-        call(&mut self.endpoint, self.now)
+    fn lend_endpoint(&mut self, call: &mut dyn FnMut(&mut Endpoint, Instant)) {
+        call(&mut self.endpoint, self.now);
     }
 
-    async fn completions(&mut self, timeout: Duration) -> io::Result<Vec<Completion>> {
-        let mut completions = Vec::new();
-        loop {
-            match self.endpoint.poll_output(self.now) {
-                EndpointOutput::Transmit { to: Recipient::Address(to), packet } => self.deliver(to, &packet),
-                EndpointOutput::Transmit { .. } => panic!("an operator sends nothing to the group"),
-                EndpointOutput::Done(completion) => completions.push(completion),
-                EndpointOutput::Timeout(..) => break,
+    fn completions(&mut self, timeout: Duration) -> BoxFuture<'_, io::Result<Vec<Completion>>> {
+        Box::pin(async move {
+            let mut completions = Vec::new();
+            loop {
+                match self.endpoint.poll_output(self.now) {
+                    EndpointOutput::Transmit { to: Recipient::Address(to), packet } => self.deliver(to, &packet),
+                    EndpointOutput::Transmit { .. } => panic!("an operator sends nothing to the group"),
+                    EndpointOutput::Done(completion) => completions.push(completion),
+                    EndpointOutput::Timeout(..) => break,
+                }
             }
-        }
-        if completions.is_empty() {
-            self.now += timeout;
-        }
-        Ok(completions)
+            if completions.is_empty() {
+                self.now += timeout;
+            }
+            Ok(completions)
+        })
     }
 }
 

@@ -18,6 +18,7 @@ use hovercraft_core::id::{ClusterId, Incarnation, MemberId, NodeId};
 use hovercraft_core::membership::{MEMBERS_MAX, UNCLAIMED};
 use hovercraft_core::message::{Envelope, MembersQuery, Message};
 use hovercraft_core::node::{AdminRequest, StatusReport};
+use hovercraft_core::storage::Identity;
 use prost::Message as _;
 use r2p2::client::Completion;
 use r2p2::message::{MessageHead, write_packets};
@@ -25,17 +26,18 @@ use r2p2::server::{Server, ServerConfig, ServerEvent, Via};
 use r2p2::wire::{BASE_PACKET_MAX, Extensions, Header, MessageType, Packet, Policy};
 use r2p2::{Address, Instant};
 
+use super::config::StartConfig;
+use super::host::{Host, Socket};
 use super::refusal::Wait;
-use super::{Host, Identity, Socket, StartConfig};
+use crate::BoxFuture;
 use crate::operator::Transport;
 
 /// The transport of the admin client (`Operator`) with which a starting node joins its cluster.
 /// While that client waits, the transport answers requests on the node's own sockets. It interrupts
 /// the client once the node has got its identity as a member, or must stop.
-#[derive(Debug)]
-pub(super) struct Listener<'a, H> {
+pub(super) struct Listener<'a> {
     config: &'a StartConfig,
-    host: &'a mut H,
+    host: &'a mut dyn Host,
     server: Server,
     /// Why the node cannot use the data that it has, as a clause such as "its store is stale".
     /// `None` if it has no data.
@@ -59,8 +61,8 @@ pub(super) struct Listener<'a, H> {
     strangers: Vec<Address>,
 }
 
-impl<'a, H: Host> Listener<'a, H> {
-    pub(super) fn new(config: &'a StartConfig, host: &'a mut H) -> Self {
+impl<'a> Listener<'a> {
+    pub(super) fn new(config: &'a StartConfig, host: &'a mut dyn Host) -> Self {
         let mut server = ServerConfig::default();
         server.reassembly.message_max = COMMAND_LEN_MAX;
         Self {
@@ -78,7 +80,7 @@ impl<'a, H: Host> Listener<'a, H> {
         }
     }
 
-    pub(super) fn host(&mut self) -> &mut H {
+    pub(super) fn host(&mut self) -> &mut dyn Host {
         self.host
     }
 
@@ -265,24 +267,26 @@ fn parse(bytes: &Bytes) -> Option<(Envelope, Message)> {
     Message::parse(&bytes.slice_ref(packet.payload())).ok()
 }
 
-impl<H: Host> Transport for Listener<'_, H> {
+impl Transport for Listener<'_> {
     fn now(&self) -> Instant {
         self.host.now()
     }
 
-    fn with_endpoint<R>(&mut self, call: impl FnOnce(&mut Endpoint, Instant) -> R) -> R {
-        self.host.with_endpoint(call)
+    fn lend_endpoint(&mut self, call: &mut dyn FnMut(&mut Endpoint, Instant)) {
+        self.host.lend_endpoint(call);
     }
 
-    async fn completions(&mut self, timeout: Duration) -> io::Result<Vec<Completion>> {
-        let is_over = |of: &Self| of.initial_identity.is_some() || of.host.is_stopping();
-        let completions = if is_over(self) { Vec::new() } else { self.host.completions(timeout).await? };
-        while let Some((socket, from, packet)) = self.host.receive() {
-            match socket {
-                Socket::Requests => self.handle_request(from, &packet),
-                Socket::Peers => self.handle_message(from, &packet),
+    fn completions(&mut self, timeout: Duration) -> BoxFuture<'_, io::Result<Vec<Completion>>> {
+        Box::pin(async move {
+            let is_over = |of: &Self| of.initial_identity.is_some() || of.host.is_stopping();
+            let completions = if is_over(self) { Vec::new() } else { self.host.completions(timeout).await? };
+            while let Some((socket, from, packet)) = self.host.receive() {
+                match socket {
+                    Socket::Requests => self.handle_request(from, &packet),
+                    Socket::Peers => self.handle_message(from, &packet),
+                }
             }
-        }
-        if is_over(self) { Err(io::ErrorKind::Interrupted.into()) } else { Ok(completions) }
+            if is_over(self) { Err(io::ErrorKind::Interrupted.into()) } else { Ok(completions) }
+        })
     }
 }

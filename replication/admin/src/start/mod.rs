@@ -15,7 +15,7 @@
 //! | in and out | datagrams at the node's own sockets | [`Host::receive`], [`Host::send`] |
 //! | out | changes of files, in their order | [`Host::write`] |
 //!
-//! Like a command of an [operator](crate::operator), the start is an `async` function that needs no
+//! Like a command of an [operator](crate::operator), the start is `async` code that needs no
 //! executor and no waker. The process may die before and after each write: the next start continues
 //! from what it finds. A process writes nothing while it waits.
 //!
@@ -31,27 +31,28 @@
 //! A leader adds the node as a learner, after it has removed the node's last incarnation. The learner
 //! becomes a voter when it has caught up.
 
+mod config;
+mod host;
 mod listener;
 mod refusal;
 
-use std::collections::BTreeMap;
-use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
 use hovercraft_core::admin::{AdminCommand, Applicant, MembersReport};
 use hovercraft_core::config::StaleStore;
-use hovercraft_core::id::{ClusterId, GroupId, Incarnation, MemberId, NodeId};
-use hovercraft_core::membership::{Addresses, HostName, MemberRole, Membership, UNCLAIMED};
-use hovercraft_core::node::StatusReport;
-use hovercraft_core::service::{Incompatibility, Versions};
+use hovercraft_core::id::Incarnation;
+use hovercraft_core::membership::{MemberRole, Membership, UNCLAIMED};
+use hovercraft_core::service::Incompatibility;
 use hovercraft_core::storage::{Data, Identity};
 use r2p2::Address;
 
-use crate::operator::{Operator, OperatorError, Transport};
-
-use listener::Listener;
+pub use config::{StartConfig, Startup};
+pub use host::{Host, Socket, Write};
 pub use refusal::Refusal;
+
+use crate::BoxFuture;
+use crate::operator::{Operator, OperatorError, Transport};
+use listener::Listener;
 use refusal::Wait;
 
 /// Time limit for each of the two searches in an attempt to join: for the members, and then for the
@@ -61,73 +62,6 @@ const SEARCH_TIMEOUT: Duration = Duration::from_millis(300);
 const ADD_TIMEOUT: Duration = Duration::from_secs(5);
 /// Pause between two attempts to join the cluster.
 const PAUSE: Duration = Duration::from_millis(100);
-
-/// The environment of a starting node: its network, its files and its clock.
-///
-/// Its [`Transport`] implementation knows the nodes that the configuration lists.
-/// [`Transport::completions`] must also stop waiting promptly when a datagram arrives for
-/// [`Host::receive`], or when the node is asked to stop.
-pub trait Host: Transport {
-    /// The reason why the host cannot change a file.
-    type Error;
-
-    /// Returns the present addresses of the node.
-    fn addresses(&self) -> Addresses;
-
-    /// Returns the next datagram that has arrived at a socket of the node, with its source.
-    fn receive(&mut self) -> Option<(Socket, Address, Bytes)>;
-
-    /// Sends a datagram from a socket of the node.
-    fn send(&mut self, socket: Socket, to: Address, packet: Bytes);
-
-    /// Returns whether the node was asked to stop.
-    fn is_stopping(&self) -> bool;
-
-    /// Changes the files of the node, if it has any. The next write begins only after this one has
-    /// succeeded.
-    fn write(&mut self, write: Write) -> impl Future<Output = Result<(), Self::Error>>;
-}
-
-/// A socket of a node.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Socket {
-    /// The socket for requests to this node alone.
-    Requests,
-    /// The sockets for messages of other nodes.
-    Peers,
-}
-
-/// The configuration of a starting node, and the options of its operator.
-#[derive(Clone, Debug)]
-pub struct StartConfig {
-    /// The group.
-    pub group: GroupId,
-    /// The starting node.
-    pub node: NodeId,
-    /// Host name of the node, if the configuration has one.
-    pub name: Option<HostName>,
-    /// Whether the node is a replica in a Raft group. False in mode `unreplicated`.
-    pub is_replicated: bool,
-    /// The initial membership of a new cluster: the nodes of the configuration that do not have
-    /// `join` set.
-    pub first: Membership,
-    /// Addresses of all nodes in the configuration.
-    pub configured: BTreeMap<NodeId, Addresses>,
-    /// Whether the node asks to join the cluster even if the membership does not list this node
-    /// with its current address (`--join`).
-    pub join: bool,
-    /// Whether the node stays a learner if the group adds it.
-    pub learner: bool,
-    /// The versions of the service that the program can execute.
-    pub versions: Arc<Versions>,
-    /// Random number that this process has drawn. If the node joins as a new member, this number
-    /// permanently identifies its copy of the replicated state. It never equals the reserved value
-    /// [`UNCLAIMED`].
-    pub boot_id: u64,
-    /// The parts of the node's status report that the caller must supply, such as the replication
-    /// mode and the durability policy.
-    pub status: StatusReport,
-}
 
 /// The contents of a node's data directory at startup, as left by earlier runs. Empty for a node
 /// that keeps its data only in memory.
@@ -142,80 +76,12 @@ pub struct Found {
     pub mark: Option<(Incarnation, Option<StaleStore>)>,
 }
 
-/// A change of the files of a node.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Write {
-    /// Mark the node's stored data as damaged, unless it belongs to a later incarnation than the
-    /// given one. A node's incarnation is a number that increases each time the node loses its
-    /// storage.
-    Mark(Incarnation),
-    /// Move the data of this incarnation (one generation of the node's storage) out of the data
-    /// directory. Keep the marker that says that the node's data must be replaced.
-    SetAside(Incarnation),
-    /// Create a store in the empty data directory.
-    Store(Identity),
-    /// Remove the marker that says that the node's data must be replaced.
-    RemoveMark,
-}
-
-/// The result of a node's successful startup procedure, including the identity under which the node
-/// may now run.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Startup {
-    /// The node's identity as a member of the group.
-    pub identity: Identity,
-    /// Whether the identity was loaded from the node's store. Otherwise it is new, and no earlier
-    /// process has used it.
-    pub is_stored: bool,
-    /// Evidence that the node's data directory has been rolled back to an earlier state. If this is
-    /// `Some`, the node runs but does not vote. It is `None` if there is no such evidence, or if a
-    /// leader has since added the node as a new member.
-    pub stale_store: Option<StaleStore>,
-}
-
-impl StartConfig {
-    /// Builds the startup state for a node that runs as `identity`. `is_stored` says whether that
-    /// identity was loaded from disk.
-    ///
-    /// While the cluster still has its initial membership, the members' addresses come from the
-    /// configuration, so editing it can move the cluster to new addresses. After the first
-    /// membership change, the addresses come from the log.
-    fn startup(&self, mut identity: Identity, is_stored: bool) -> Startup {
-        if identity.membership.epoch == self.first.epoch {
-            for (id, member) in &mut identity.membership.members {
-                member.addresses = *self.configured.get(&id.node()).unwrap_or(&member.addresses);
-            }
-        }
-        Startup { identity, is_stored, stale_store: None }
-    }
-
-    /// Returns the member identity under which this process may run, given a committed `membership`
-    /// of `cluster`. `None` unless the membership lists this node with the boot id (random id) of
-    /// this process.
-    fn identity_in(&self, cluster: ClusterId, membership: &Membership) -> Option<Identity> {
-        let (member, _) = membership.of_node(self.node)?;
-        let is_mine = !guard!("identity-of-other-process", membership.boot_ids.get(&member) != Some(&self.boot_id))
-            || mutated!(AnyIdentityTaken);
-        is_mine.then(|| self.identity(member, cluster, membership.clone()))
-    }
-
-    fn identity(&self, member: MemberId, cluster: ClusterId, membership: Membership) -> Identity {
-        Identity { group: self.group, member, boot_id: self.boot_id, cluster, membership }
-    }
-
-    /// Returns the identity with which this node starts for the first time, as a member of a new
-    /// cluster of the configured nodes.
-    fn first_identity(&self) -> Identity {
-        self.identity(MemberId::new(self.node, Incarnation(1)), ClusterId::UNKNOWN, self.first.clone())
-    }
-}
-
 /// Returns the node's startup state if the node can start without contacting other nodes or
 /// changing its files. Otherwise returns `None`, and the caller must use [`Start::run`].
 ///
 /// # Errors
 /// The reason why the node must not start.
-pub fn resume<E>(config: &StartConfig, found: &Found) -> Result<Option<Startup>, Refusal<E>> {
+pub fn resume(config: &StartConfig, found: &Found) -> Result<Option<Startup>, Refusal> {
     let is_alone = config.configured.keys().all(|other| *other == config.node);
     match (&found.data, found.mark) {
         _ if !config.is_replicated => Ok(Some(config.startup(config.first_identity(), false))),
@@ -227,10 +93,9 @@ pub fn resume<E>(config: &StartConfig, found: &Found) -> Result<Option<Startup>,
 }
 
 /// The startup procedure of a node. It determines the node's identity as a member of the cluster.
-#[derive(Debug)]
-pub struct Start<'a, H> {
+pub struct Start<'a> {
     config: &'a StartConfig,
-    operator: Operator<Listener<'a, H>>,
+    operator: Operator<Listener<'a>>,
     /// Whether the node asks to be added as a permanent learner, because it is configured as one or
     /// was one before.
     is_learner: bool,
@@ -238,7 +103,7 @@ pub struct Start<'a, H> {
 
 /// The outcome of a node's startup: the identity with which it runs, or the reason why it refuses
 /// to run.
-type Decision<H> = Result<Startup, Refusal<<H as Host>::Error>>;
+type Decision = Result<Startup, Refusal>;
 
 /// Reason why an attempt to join the cluster as a member has not succeeded.
 enum Setback {
@@ -250,10 +115,10 @@ enum Setback {
 /// increase each time a node rejoins after losing its storage.
 const NEVER: Incarnation = Incarnation(0);
 
-impl<'a, H: Host> Start<'a, H> {
+impl<'a> Start<'a> {
     /// Creates the startup procedure of a node, which decides under which identity the node runs.
     /// It has sent and written nothing yet.
-    pub fn new(config: &'a StartConfig, host: &'a mut H) -> Self {
+    pub fn new(config: &'a StartConfig, host: &'a mut dyn Host) -> Self {
         Self { config, operator: Operator::new(Listener::new(config, host)), is_learner: config.learner }
     }
 
@@ -262,31 +127,33 @@ impl<'a, H: Host> Start<'a, H> {
     ///
     /// # Errors
     /// Why the node may not run.
-    pub async fn run(mut self, found: Found) -> Decision<H> {
-        if let Some(startup) = resume(self.config, &found)? {
-            return Ok(startup);
-        }
-        match (found.data, found.mark) {
-            // The process that has replaced the marked data has died before it could remove the
-            // mark.
-            (Data::Store(identity), Some((old, _))) if identity.member.incarnation() > old => {
-                self.write(Write::RemoveMark).await?;
-                Ok(self.config.startup(identity, true))
+    pub fn run(mut self, found: Found) -> BoxFuture<'a, Decision> {
+        Box::pin(async move {
+            if let Some(startup) = resume(self.config, &found)? {
+                return Ok(startup);
             }
-            (Data::Store(copy), Some((old, Some(proof)))) => self.replace_stale_store(copy, old, proof).await,
-            (Data::Damaged { owner, what }, mark) => {
-                self.replace_damaged(owner.max(mark.map(|(old, _)| old)), what).await
+            match (found.data, found.mark) {
+                // The process that has replaced the marked data has died before it could remove the
+                // mark.
+                (Data::Store(identity), Some((old, _))) if identity.member.incarnation() > old => {
+                    self.write(Write::RemoveMark).await?;
+                    Ok(self.config.startup(identity, true))
+                }
+                (Data::Store(copy), Some((old, Some(proof)))) => self.replace_stale_store(copy, old, proof).await,
+                (Data::Damaged { owner, what }, mark) => {
+                    self.replace_damaged(owner.max(mark.map(|(old, _)| old)), what).await
+                }
+                (_, Some((old, _))) => {
+                    guard!("start-from-marked-data");
+                    self.replace_damaged(Some(old), "an earlier process has begun to set it aside".to_owned()).await
+                }
+                (_, None) => {
+                    let identity = self.wait(None).await?;
+                    self.write(Write::Store(identity.clone())).await?;
+                    Ok(self.config.startup(identity, false))
+                }
             }
-            (_, Some((old, _))) => {
-                guard!("start-from-marked-data");
-                self.replace_damaged(Some(old), "an earlier process has begun to set it aside".to_owned()).await
-            }
-            (_, None) => {
-                let identity = self.wait(None).await?;
-                self.write(Write::Store(identity.clone())).await?;
-                Ok(self.config.startup(identity, false))
-            }
-        }
+        })
     }
 
     /// Handles a data directory that has turned out to be an outdated copy. Asks the group to add
@@ -296,7 +163,7 @@ impl<'a, H: Host> Start<'a, H> {
     /// If the group does not add it, the node runs with the outdated copy, but does not vote. It
     /// runs because its data may be the newest that still exists, and a cluster can only be
     /// recovered from a running node.
-    async fn replace_stale_store(&mut self, copy: Identity, old: Incarnation, proof: StaleStore) -> Decision<H> {
+    async fn replace_stale_store(&mut self, copy: Identity, old: Incarnation, proof: StaleStore) -> Decision {
         let is_superseded = matches!(proof, StaleStore::Superseded { .. });
         let what = if is_superseded { "its data is that of an earlier incarnation" } else { "its store is stale" };
         self.listener().set_unusable_data(what.to_owned());
@@ -312,7 +179,7 @@ impl<'a, H: Host> Start<'a, H> {
                 }
                 Err(Setback::Wait(wait)) => break wait,
             }
-            _ = self.operator.sleep(PAUSE).await;
+            _ = self.operator().sleep(PAUSE).await;
         };
         tracing::warn!(node = %self.config.node, "the node runs with its stale store and without a vote: {wait}");
         Ok(Startup { stale_store: Some(proof), ..self.config.startup(copy, true) })
@@ -325,7 +192,7 @@ impl<'a, H: Host> Start<'a, H> {
     /// Only a leader can add the node, and the other voters must have elected that leader without
     /// it. So a damaged node is equivalent to a crashed one, however many nodes are damaged. Its
     /// files stay in place until it is added.
-    async fn replace_damaged(&mut self, last: Option<Incarnation>, what: String) -> Decision<H> {
+    async fn replace_damaged(&mut self, last: Option<Incarnation>, what: String) -> Decision {
         self.listener().set_unusable_data(format!("its data is damaged ({what}) and stays in place"));
         let identity = self.wait(last).await?;
         tracing::warn!(
@@ -340,7 +207,7 @@ impl<'a, H: Host> Start<'a, H> {
     /// Sets aside this node's stored data, which has been marked for replacement, and creates an
     /// empty store for `identity`. `old` is the generation number (incarnation) of the data that is
     /// set aside.
-    async fn replace_marked(&mut self, old: Incarnation, identity: Identity) -> Decision<H> {
+    async fn replace_marked(&mut self, old: Incarnation, identity: Identity) -> Decision {
         // The mark goes last. Without it, the next process would take the remaining files for
         // complete data.
         self.write(Write::SetAside(old)).await?;
@@ -351,7 +218,7 @@ impl<'a, H: Host> Start<'a, H> {
 
     /// Waits until this process is a member of the cluster, and returns its identity. `last` is the
     /// generation number (incarnation) of the node's storage, if the node has data.
-    async fn wait(&mut self, last: Option<Incarnation>) -> Result<Identity, Refusal<H::Error>> {
+    async fn wait(&mut self, last: Option<Incarnation>) -> Result<Identity, Refusal> {
         loop {
             let attempt = self.attempt(last).await;
             if let Some(identity) = self.listener().take_initial_identity() {
@@ -364,7 +231,7 @@ impl<'a, H: Host> Start<'a, H> {
                 Err(Setback::Wait(wait)) => self.listener().set_wait(&wait),
             }
             // The next attempt ends at once for whatever has interrupted the pause.
-            _ = self.operator.sleep(PAUSE).await;
+            _ = self.operator().sleep(PAUSE).await;
         }
     }
 
@@ -374,10 +241,10 @@ impl<'a, H: Host> Start<'a, H> {
         let config = self.config;
         let identity_in = |report: &MembersReport| config.identity_in(report.cluster, &report.membership);
         let told = self.listener().take_members();
-        self.operator.learn(told);
+        self.operator().learn(told);
         // The cluster of the last attempt may have been replaced while this node was waiting.
-        self.operator.forget_cluster();
-        let report = self.operator.members(SEARCH_TIMEOUT).await?;
+        self.operator().forget_cluster();
+        let report = self.operator().members(SEARCH_TIMEOUT).await?;
         // The datagram of `cluster init` or the leader's last reply may have been lost.
         if let Some(identity) = identity_in(&report) {
             return Ok(identity);
@@ -390,9 +257,9 @@ impl<'a, H: Host> Start<'a, H> {
             return Err(Setback::Wait(Wait::Successor(address)));
         }
         // The membership stays as it is for a program that could not run.
-        config.versions.check(&*self.operator.service(SEARCH_TIMEOUT).await?).map_err(Setback::Incompatible)?;
+        config.versions.check(&*self.operator().service(SEARCH_TIMEOUT).await?).map_err(Setback::Incompatible)?;
         let command = AdminCommand::Add(self.apply(last, &report.membership).into());
-        let report = self.operator.carry_out(&command, ADD_TIMEOUT, |report| identity_in(report).is_some()).await?;
+        let report = self.operator().carry_out(&command, ADD_TIMEOUT, |report| identity_in(report).is_some()).await?;
         let identity = identity_in(&report).ok_or(OperatorError::NotCommitted)?;
         tracing::info!(node = %config.node, member = ?identity.member, "the group has added the node");
         Ok(identity)
@@ -428,11 +295,15 @@ impl<'a, H: Host> Start<'a, H> {
         }
     }
 
-    async fn write(&mut self, write: Write) -> Result<(), Refusal<H::Error>> {
+    async fn write(&mut self, write: Write) -> Result<(), Refusal> {
         self.listener().host().write(write).await.map_err(Refusal::Host)
     }
 
-    fn listener(&mut self) -> &mut Listener<'a, H> {
+    fn operator(&mut self) -> &mut Operator<dyn Transport + 'a> {
+        &mut self.operator
+    }
+
+    fn listener(&mut self) -> &mut Listener<'a> {
         self.operator.transport_mut()
     }
 }

@@ -1,13 +1,13 @@
 //! The reasons why a node does not start, or not yet.
 
-use hovercraft_core::service::Incompatibility;
+use hovercraft_core::service::{BoxError, Incompatibility};
 use r2p2::Address;
 
 use crate::operator::OperatorError;
 
-/// The reason why a node may not run. `E` is the error of its [`Host`](super::Host).
+/// The reason why a node may not run.
 #[derive(Debug)]
-pub enum Refusal<E> {
+pub enum Refusal {
     /// This program cannot execute the service, or the version of it, that the cluster currently
     /// runs.
     Incompatible(Incompatibility),
@@ -23,7 +23,7 @@ pub enum Refusal<E> {
     /// The node was asked to stop while it waited.
     Stopped,
     /// The node's environment (its `Host`) has failed to change one of the node's files.
-    Host(E),
+    Host(BoxError),
 }
 
 /// The reason why a starting process has not become a member of its cluster yet.

@@ -1,12 +1,17 @@
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::io;
 use std::net::Ipv4Addr;
 use std::pin::pin;
 use std::task::{Context, Poll, Waker};
 
+use bytes::Bytes;
 use hovercraft_core::admin::{AdminMessage, AdminReply, Founders, Precondition, Query, RefusalReason, cluster_of};
 use hovercraft_core::client::{Contacts, Endpoint, Receivers};
 use hovercraft_core::config::NodeConfig;
+use hovercraft_core::id::{GroupId, MemberId, NodeId};
+use hovercraft_core::membership::Addresses;
+use hovercraft_core::node::StatusReport;
+use hovercraft_core::service::BoxError;
 use prost::Message as _;
 use r2p2::Instant;
 use r2p2::client::{ClientConfig, Completion};
@@ -60,19 +65,19 @@ impl Transport for Machine {
         self.now
     }
 
-    fn with_endpoint<R>(&mut self, call: impl FnOnce(&mut Endpoint, Instant) -> R) -> R {
-        call(&mut self.endpoint, self.now)
+    fn lend_endpoint(&mut self, call: &mut dyn FnMut(&mut Endpoint, Instant)) {
+        call(&mut self.endpoint, self.now);
     }
 
-    async fn completions(&mut self, timeout: Duration) -> io::Result<Vec<Completion>> {
-        self.now += timeout;
-        Ok(Vec::new())
+    fn completions(&mut self, timeout: Duration) -> BoxFuture<'_, io::Result<Vec<Completion>>> {
+        Box::pin(async move {
+            self.now += timeout;
+            Ok(Vec::new())
+        })
     }
 }
 
 impl Host for Machine {
-    type Error = ();
-
     fn addresses(&self) -> Addresses {
         addresses(1)
     }
@@ -91,13 +96,15 @@ impl Host for Machine {
         self.requests.is_empty() && self.now >= self.next_request
     }
 
-    async fn write(&mut self, write: Write) -> Result<(), ()> {
-        self.writes.push(write);
-        Ok(())
+    fn write(&mut self, write: Write) -> BoxFuture<'_, Result<(), BoxError>> {
+        Box::pin(async move {
+            self.writes.push(write);
+            Ok(())
+        })
     }
 }
 
-fn run(config: &StartConfig, found: Found, requests: Vec<Bytes>) -> (Machine, Result<Startup, Refusal<()>>) {
+fn run(config: &StartConfig, found: Found, requests: Vec<Bytes>) -> (Machine, Result<Startup, Refusal>) {
     let contacts = Contacts {
         group_id: GroupId(1),
         epoch: 0,
@@ -202,7 +209,7 @@ fn data_that_cannot_be_used_stays_unchanged_and_begins_no_cluster() {
         assert!(status.boot_id.is_none() && !status.unready().unwrap().contains("cluster init"));
     }
     let alone = StartConfig { configured: [(NodeId(1), addresses(1))].into(), ..config() };
-    assert!(matches!(resume::<()>(&alone, &Found { data: damaged(None), mark: None }), Err(Refusal::Alone { .. })));
+    assert!(matches!(resume(&alone, &Found { data: damaged(None), mark: None }), Err(Refusal::Alone { .. })));
 }
 
 #[test]
@@ -217,7 +224,7 @@ fn only_the_first_membership_takes_the_addresses_of_the_configuration() {
     moved.configured.insert(NodeId(2), addresses(20));
     for (epoch, expected) in [(1, addresses(20)), (2, addresses(2))] {
         let identity = Identity { membership: Membership { epoch, ..config().first }, ..config().first_identity() };
-        let startup = resume::<()>(&moved, &Found { data: Data::Store(identity), mark: None }).unwrap().unwrap();
+        let startup = resume(&moved, &Found { data: Data::Store(identity), mark: None }).unwrap().unwrap();
         assert_eq!(startup.identity.membership.get(member(2, 1)).map(|member| member.addresses), Some(expected));
     }
 }

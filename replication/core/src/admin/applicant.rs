@@ -62,7 +62,7 @@ pub struct Application {
 
 impl Application {
     /// Returns the node that an operator wants to add, or `None` if a process applies for itself.
-    pub(crate) fn announced_node(&self) -> Option<NodeId> {
+    pub fn announced_node(&self) -> Option<NodeId> {
         node_id(self.node).ok().filter(|_| self.boot_id == UNCLAIMED)
     }
 

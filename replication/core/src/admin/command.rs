@@ -237,7 +237,7 @@ impl Founders {
     }
 
     /// Returns the boot id of each initial member.
-    pub(crate) fn boot_ids(&self) -> Result<BTreeMap<NodeId, u64>, InvalidCommand> {
+    pub fn boot_ids(&self) -> Result<BTreeMap<NodeId, u64>, InvalidCommand> {
         self.boot_ids.iter().map(|(node, boot_id)| Ok((node_id(*node)?, *boot_id))).collect()
     }
 }
@@ -294,7 +294,7 @@ impl InvalidCommand {
 }
 
 /// Validates a node id in a command.
-pub(crate) fn node_id(number: u32) -> Result<NodeId, InvalidCommand> {
+pub fn node_id(number: u32) -> Result<NodeId, InvalidCommand> {
     u16::try_from(number)
         .ok()
         .filter(|number| (1..=NodeId::MAX).contains(number))

@@ -33,10 +33,9 @@ mod service;
 mod snapshots;
 
 pub use applicant::{Applicant, Application};
-pub(crate) use command::node_id;
 pub use command::{
     AdminCommand, AdminMessage, COMMAND_LEN_MAX, Chunk, Founders, InvalidCommand, Operation, Query, Release, Setting,
-    VERSION, cluster_of,
+    VERSION, cluster_of, node_id,
 };
 pub use members::MembersReport;
 pub use precondition::Precondition;

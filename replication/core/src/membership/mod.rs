@@ -481,7 +481,7 @@ impl Membership {
 
     /// Returns the latest incarnation number of each current or former member. A node's incarnation
     /// number increases when it rejoins after losing its storage.
-    pub(crate) fn last_incarnations(&self) -> BTreeMap<NodeId, Incarnation> {
+    pub fn last_incarnations(&self) -> BTreeMap<NodeId, Incarnation> {
         let mut last = self.removed.clone();
         last.extend(self.members.keys().map(|id| (id.node(), id.incarnation())));
         last

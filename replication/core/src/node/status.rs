@@ -255,7 +255,7 @@ pub struct StatusReport {
 
 impl StatusReport {
     /// Value of `role` for a node that is not yet a member of any cluster.
-    pub(crate) const WAITING: &str = "waiting";
+    pub const WAITING: &str = "waiting";
 
     /// Whether the node is not a member yet, and waits until it is added or a
     /// cluster begins. It then has no log, and [`Self::unready`] says what it waits for.

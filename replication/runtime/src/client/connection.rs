@@ -6,6 +6,7 @@ use std::os::fd::BorrowedFd;
 use std::time::Duration;
 
 use bytes::Bytes;
+use hovercraft_admin::BoxFuture;
 use hovercraft_admin::operator::Transport;
 use hovercraft_core::client::{Endpoint, EndpointOutput, LastError, Recipient};
 use r2p2::client::{Completion, Event, Kind, SubmitError, Ticket};
@@ -335,11 +336,11 @@ impl Transport for Connection {
         self.clock.now()
     }
 
-    fn with_endpoint<R>(&mut self, call: impl FnOnce(&mut Endpoint, Instant) -> R) -> R {
-        call(&mut self.core, self.clock.now())
+    fn lend_endpoint(&mut self, call: &mut dyn FnMut(&mut Endpoint, Instant)) {
+        call(&mut self.core, self.clock.now());
     }
 
-    async fn completions(&mut self, timeout: Duration) -> io::Result<Vec<Completion>> {
-        self.wait(timeout)
+    fn completions(&mut self, timeout: Duration) -> BoxFuture<'_, io::Result<Vec<Completion>>> {
+        Box::pin(async move { self.wait(timeout) })
     }
 }

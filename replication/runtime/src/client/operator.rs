@@ -306,9 +306,9 @@ impl Operator {
         from: Option<NodeId>,
         snapshot_store: &mut dyn SnapshotStore,
         timeout: Duration,
-        progress: impl FnMut(u64, u64),
+        mut progress: impl FnMut(u64, u64),
     ) -> Result<Copied, BackupError> {
-        finish(self.core.backup(from, snapshot_store, timeout, progress))
+        finish(self.core.backup(from, snapshot_store, timeout, &mut progress))
     }
 }
 

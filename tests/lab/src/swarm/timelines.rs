@@ -484,7 +484,7 @@ impl Phase<'_> {
                 let files = files.clone();
                 terminal.start(phase.world, "backup", None, async move |operator| {
                     let mut snapshot_store = FileSnapshotStore::open(&files, Path::new(BACKUPS), Safety::Synced)?;
-                    let copied = operator.backup(None, &mut snapshot_store, UNLIMITED, |_, _| {}).await?;
+                    let copied = operator.backup(None, &mut snapshot_store, UNLIMITED, &mut |_, _| {}).await?;
                     Ok((snapshot_store.path_of(&copied.info), copied))
                 });
             }

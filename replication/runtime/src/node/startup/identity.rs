@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use hovercraft_admin::BoxFuture;
 use hovercraft_admin::operator::Transport;
 use hovercraft_admin::start::{self, Found, Host, Refusal, Socket, Start, StartConfig, Startup, Write};
 use hovercraft_core::client::{Completion, Endpoint as ClientEndpoint};
@@ -14,7 +15,7 @@ use hovercraft_core::config::Mode;
 use hovercraft_core::id::{GroupId, NodeId};
 use hovercraft_core::membership::{Addresses, UNCLAIMED};
 use hovercraft_core::node::StatusReport;
-use hovercraft_core::service::Versions;
+use hovercraft_core::service::{BoxError, Versions};
 use hovercraft_core::storage::{Data, Storage as _, StorageError, Stored, io_error};
 use hovercraft_platform::process::build_id;
 use hovercraft_storage::directory::MANIFEST;
@@ -157,7 +158,7 @@ impl Unidentified {
 impl Files {
     /// Converts the reason why the start was refused into a `StartError`. Returns `Ok(None)` if the
     /// node was merely asked to stop.
-    fn explain(&self, refusal: Refusal<StartError>) -> Result<Option<Startup>, StartError> {
+    fn explain(&self, refusal: Refusal) -> Result<Option<Startup>, StartError> {
         Err(match refusal {
             Refusal::Stopped => match &self.directory {
                 Some((path, _)) if self.has_got_data() => StartError::DataAppeared(path.clone()),
@@ -166,7 +167,7 @@ impl Files {
             Refusal::Incompatible(incompatibility) => StartError::Incompatible(incompatibility),
             Refusal::Unreadable => self.store.as_ref().expect_err("only an error makes data unreadable").clone().into(),
             Refusal::Alone { what } => StartError::DamagedAlone(what),
-            Refusal::Host(error) => error,
+            Refusal::Host(error) => *error.downcast().expect("the writes of this host fail with a `StartError`"),
         })
     }
 
@@ -237,25 +238,25 @@ impl Transport for ThisHost<'_> {
         Transport::now(&self.connection)
     }
 
-    fn with_endpoint<R>(&mut self, call: impl FnOnce(&mut ClientEndpoint, Instant) -> R) -> R {
-        self.connection.with_endpoint(call)
+    fn lend_endpoint(&mut self, call: &mut dyn FnMut(&mut ClientEndpoint, Instant)) {
+        self.connection.lend_endpoint(call);
     }
 
-    async fn completions(&mut self, timeout: Duration) -> io::Result<Vec<Completion>> {
-        let completions = self.connection.completions(timeout.min(POLL_INTERVAL)).await?;
-        self.is_stopping = !(self.keeps_waiting)();
-        if self.now() >= self.look_at {
-            // A restore needs a moment to complete the store that it has begun.
-            self.is_stopping |= std::mem::replace(&mut self.has_seen_data, self.files.has_got_data());
-            self.look_at = self.now() + LOOK_INTERVAL;
-        }
-        self.sockets.read().map(|()| completions)
+    fn completions(&mut self, timeout: Duration) -> BoxFuture<'_, io::Result<Vec<Completion>>> {
+        Box::pin(async move {
+            let completions = self.connection.completions(timeout.min(POLL_INTERVAL)).await?;
+            self.is_stopping = !(self.keeps_waiting)();
+            if self.now() >= self.look_at {
+                // A restore needs a moment to complete the store that it has begun.
+                self.is_stopping |= std::mem::replace(&mut self.has_seen_data, self.files.has_got_data());
+                self.look_at = self.now() + LOOK_INTERVAL;
+            }
+            self.sockets.read().map(|()| completions)
+        })
     }
 }
 
 impl Host for ThisHost<'_> {
-    type Error = StartError;
-
     fn addresses(&self) -> Addresses {
         self.sockets.addresses()
     }
@@ -273,7 +274,7 @@ impl Host for ThisHost<'_> {
         self.is_stopping
     }
 
-    async fn write(&mut self, write: Write) -> Result<(), StartError> {
-        self.files.write(self.node, write)
+    fn write(&mut self, write: Write) -> BoxFuture<'_, Result<(), BoxError>> {
+        Box::pin(async move { Ok(self.files.write(self.node, write)?) })
     }
 }
