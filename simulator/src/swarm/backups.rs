@@ -4,7 +4,7 @@
 //! backup must hold the state that the replicas had at its index. A backup that fails is repeated,
 //! and must succeed after the faults.
 
-use hovercraft_core::operator::{BackupError, Copied, OperatorError};
+use hovercraft_admin::operator::{BackupError, Copied, OperatorError};
 use hovercraft_core::snapshot::{MemorySnapshotStore, SnapshotStore as _};
 use hovercraft_core::{LogIndex, NodeId};
 use rand::Rng;
@@ -45,7 +45,7 @@ impl Backups {
         self.promised = if from.is_none() { world.acknowledged() } else { 0 };
         self.terminal.start(world, "backup", from, async move |operator| {
             let mut snapshot_store = MemorySnapshotStore::new();
-            let copied = operator.backup(from.map(NodeId), &mut snapshot_store, UNLIMITED, |_, _| {}).await?;
+            let copied = operator.backup(from.map(NodeId), &mut snapshot_store, UNLIMITED, &mut |_, _| {}).await?;
             Ok((copied, snapshot_store))
         });
     }

@@ -51,6 +51,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use hovercraft_admin::start::{Refusal, Socket, Startup, Write};
 use hovercraft_core::admin::Applicant;
 use hovercraft_core::applier::{Applier, ApplierConfig};
 use hovercraft_core::client::{
@@ -60,7 +61,7 @@ use hovercraft_core::consensus::Role;
 use hovercraft_core::membership::MemberRole;
 use hovercraft_core::node::{CommandError, StopReason};
 use hovercraft_core::snapshot::Opened;
-use hovercraft_core::start::{Identity, Refusal, Socket, Startup, Write};
+use hovercraft_core::storage::Identity;
 use hovercraft_core::{
     ClusterId, Destination, Incarnation, LogIndex, MemberId, Membership, Node, NodeId, Output, StateMachine, UnixTime,
 };
@@ -111,7 +112,7 @@ use outside::Outside;
 use process::{End, Process};
 use role_host::RoleHost;
 use seals::Thread;
-use starter::{Action, Crashed, Decision};
+use starter::{Action, Decision};
 use timer::Timer;
 use transit::Datagram;
 
@@ -682,7 +683,7 @@ impl World {
                 "has joined a cluster that has ended"
             }
             Ok(startup) => return self.run_node(startup),
-            Err(Refusal::Host(Crashed)) => {
+            Err(Refusal::Host(_)) => {
                 self.count("launches_crashed");
                 if !self.config.node.durable {
                     self.hosts[slot(id)].replace_disk(&self.config);

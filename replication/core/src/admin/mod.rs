@@ -16,7 +16,7 @@
 //!
 //! Any node answers the first five commands. A change of the membership or of the settings is for
 //! the leader, and the refusal of another node names the leader. A command about one node, such as
-//! `snapshot` or `recover`, acts on the node that receives it. A node that [waits](crate::start)
+//! `snapshot` or `recover`, acts on the node that receives it. A node that waits
 //! for its identity answers only `status` and `init`.
 //!
 //! Datagrams can be lost, duplicated or late, so a command describes the desired state and not an
@@ -33,10 +33,9 @@ mod service;
 mod snapshots;
 
 pub use applicant::{Applicant, Application};
-pub(crate) use command::node_id;
 pub use command::{
     AdminCommand, AdminMessage, COMMAND_LEN_MAX, Chunk, Founders, InvalidCommand, Operation, Query, Release, Setting,
-    VERSION, cluster_of,
+    VERSION, cluster_of, node_id,
 };
 pub use members::MembersReport;
 pub use precondition::Precondition;

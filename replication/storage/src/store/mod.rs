@@ -53,8 +53,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use hovercraft_core::id::{GroupId, LogIndex, NodeId, Term};
-use hovercraft_core::start::{Data, Identity};
-use hovercraft_core::storage::{DiskSpace, Persist, Storage, StorageError, Stored, Terms, io_error};
+use hovercraft_core::storage::{Data, DiskSpace, Identity, Persist, Storage, StorageError, Stored, Terms, io_error};
 
 use crate::bookmark::{Bookmark, bookmark_path};
 use crate::codec::Payload;
@@ -187,7 +186,7 @@ impl DiskStorage {
     }
 
     /// Opens and loads the store of `node` in `path`. The first result tells the node's
-    /// [startup](hovercraft_core::start) procedure whether the data is intact, absent, damaged or
+    /// startup procedure whether the data is intact, absent, damaged or
     /// unreadable. The second is the store with its contents, or `None` if there is no store.
     pub fn find(
         path: &Path,

@@ -16,9 +16,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use hovercraft_admin::operator::{Copied, OperatorError};
 use hovercraft_core::admin::AdminCommand;
 use hovercraft_core::client::{Event, Kind, Ticket};
-use hovercraft_core::operator::{Copied, OperatorError};
 use hovercraft_core::service::encode;
 use hovercraft_core::snapshot::{Opened, SnapshotStore as _};
 use hovercraft_core::storage::StorageError;
@@ -484,7 +484,7 @@ impl Phase<'_> {
                 let files = files.clone();
                 terminal.start(phase.world, "backup", None, async move |operator| {
                     let mut snapshot_store = FileSnapshotStore::open(&files, Path::new(BACKUPS), Safety::Synced)?;
-                    let copied = operator.backup(None, &mut snapshot_store, UNLIMITED, |_, _| {}).await?;
+                    let copied = operator.backup(None, &mut snapshot_store, UNLIMITED, &mut |_, _| {}).await?;
                     Ok((snapshot_store.path_of(&copied.info), copied))
                 });
             }
