@@ -17,8 +17,8 @@ use r2p2::{Instant, invariant};
 
 use super::session_model::SessionModel;
 use super::{Place, Result, Violation};
-use crate::check::executed::Action;
-use crate::check::observed::Made;
+use crate::swarm::service::executed::Action;
+use crate::swarm::service::observed::Made;
 
 /// Lease duration with which the checker calls `earlier_leases_end`. It lies between the values
 /// that operators give to `timing.lease_wait_s`.

@@ -158,7 +158,7 @@ use r2p2::{Address, DigestKey};
 
 pub use violation::Violation;
 
-use crate::check::observed::{Made, Observed};
+use crate::swarm::service::observed::{Made, Observed};
 
 /// Number of items that each checker keeps for nodes that lag behind: twice as many as nodes keep
 /// of their logs by default.

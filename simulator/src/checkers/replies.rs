@@ -18,8 +18,8 @@ use r2p2::{Address, invariant};
 
 use super::{Result, Violation};
 use crate::bundles;
-use crate::check::executed::{Action, CallResult};
-use crate::check::observed::Made;
+use crate::swarm::service::executed::{Action, CallResult};
+use crate::swarm::service::observed::Made;
 
 /// The result of a check. The error is the text of the violated rule.
 type Holds = std::result::Result<(), String>;

@@ -16,7 +16,7 @@ use r2p2::wire::SessionTerms;
 use r2p2::{Address, Instant};
 
 use super::{Place, Result, Violation};
-use crate::check::executed::Action;
+use crate::swarm::service::executed::Action;
 
 /// Minimum expiry time that a client can choose.
 const OWN_EXPIRY_MIN: Duration = Duration::from_millis(100);

@@ -13,7 +13,7 @@ use r2p2::server::Via;
 use r2p2::wire::{Header, MessageType};
 use serde_json::{Value, json};
 
-use super::About;
+use super::about::About;
 use crate::bundles;
 use crate::event::EventKind;
 use crate::flight::Party;

@@ -14,13 +14,13 @@
 //! The script draws only what is in view, so that runs with many thousands of datagrams stay
 //! responsive.
 
+mod about;
 mod data;
 
 use serde_json::Value;
 
-use crate::Simulation;
+pub use self::about::About;
 use crate::recording::Recording;
-use crate::swarm::{Case, Report};
 
 /// The script of the page. Its files share one scope, and run in this order.
 const SCRIPT: &str = concat!(
@@ -32,38 +32,6 @@ const SCRIPT: &str = concat!(
     include_str!("script/input.js"),
     "})();"
 );
-
-/// Information about a run that its recording does not contain.
-#[derive(Clone, Debug)]
-pub struct About {
-    /// Heading of the page.
-    pub title: String,
-    /// Seed of the run, if it was drawn from one.
-    pub seed: Option<u64>,
-    /// Name of the verdict: `clean`, `safety`, `liveness`, `panic`, `undecided`.
-    pub verdict: String,
-    /// The verdict as a sentence. If a run is not clean and no violation was recorded, the page
-    /// shows this text at the end of the run.
-    pub verdict_text: String,
-    /// The options that were drawn from the seed.
-    pub draw: Vec<String>,
-    /// Command that replays the run.
-    pub command: String,
-}
-
-impl About {
-    /// Describes a run of the swarm, which `command` replays.
-    pub fn of(simulation: &Simulation, case: &Case, report: &Report, command: String) -> Self {
-        Self {
-            title: format!("Run of seed {}", report.seed),
-            seed: Some(report.seed),
-            verdict: report.verdict.name().to_owned(),
-            verdict_text: report.verdict.to_string(),
-            draw: simulation.describe(case).lines().map(str::to_owned).collect(),
-            command,
-        }
-    }
-}
 
 /// Returns the page as HTML.
 pub fn page(recording: &Recording, about: &About) -> String {

@@ -15,9 +15,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use crate::check::{Exercised, Simulation};
 use crate::page::{About, page};
-use crate::swarm::shrink::{Shrunk, run_again, shrink_simulation};
+use crate::swarm::search::shrink::{Shrunk, run_again, shrink_simulation};
+use crate::swarm::service::exercised::Exercised;
+use crate::swarm::simulation::Simulation;
 use crate::swarm::{Case, Report, Verdict};
 
 /// Name of the environment variable that makes [`Check::runs`](crate::check::Check::runs) replay
@@ -43,7 +44,7 @@ const EVENTS_SHOWN: usize = 30;
 #[track_caller]
 pub(crate) fn assert_clean(simulation: &Simulation, swarm: u64, count: u64) {
     if let Ok(text) = std::env::var(REPLAY) {
-        let case = Case::parse(simulation, &text).unwrap_or_else(|error| panic!("{REPLAY}: {error}"));
+        let case = simulation.parse(&text).unwrap_or_else(|error| panic!("{REPLAY}: {error}"));
         if let Some(failure) = replay(simulation, case) {
             panic!("{failure}");
         }
@@ -107,10 +108,10 @@ impl fmt::Display for Failure {
         writeln!(
             f,
             "\nThe smallest cluster that fails in this way, of {tried} that were tried, has {}, {}, {} and {}.",
-            counted(options.nodes.into(), "node"),
-            counted(options.clients + options.plain_clients, "client"),
+            counted(options.cluster.nodes.into(), "node"),
+            counted(options.clients.count(), "client"),
             counted(report.operations as usize, "operation"),
-            counted(crate::swarm::faults::schedule(&options).len(), "fault"),
+            counted(options.faults().len(), "fault"),
         )?;
         write_log(f, report)?;
         writeln!(f, "\nrepeat it: {}", self.command)?;
@@ -230,6 +231,6 @@ fn test_name() -> Option<String> {
 fn replay_command(simulation: &Simulation, case: &Case) -> String {
     let package = std::env::var("CARGO_PKG_NAME").map(|name| format!(" -p {name}")).unwrap_or_default();
     let test = test_name().map(|name| format!(" {name}")).unwrap_or_default();
-    let case = case.arguments(simulation);
+    let case = simulation.arguments(case);
     format!("{REPLAY}='{case}' cargo test{package}{test} -- --exact --include-ignored --nocapture")
 }

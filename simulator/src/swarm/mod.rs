@@ -3,72 +3,42 @@
 //! A run has three phases. During the faults only safety is checked. Then the faults end, and a
 //! majority must recover and answer all clients. In the third phase the cluster must work as well as
 //! a new one, and survive the end of its leader. [`FurtherPhases`] may follow.
+//!
+//! Each of these modules depends only on those before it:
+//!
+//! | Module | Contents |
+//! |---|---|
+//! | [`options`] | Everything that a seed determines, including the schedule of faults |
+//! | `case` | A seed, and the changes that the command line makes to its options |
+//! | [`operators`] | Simulated operators, which run the real commands in a [`terminal`] |
+//! | `service` | The service under test, and the checks that need no model of it |
+//! | `workload` | The operations of the clients |
+//! | [`faults`] | Starts and ends the scheduled faults |
+//! | [`phases`] | Drives one run, and decides its [`Verdict`] |
+//! | `simulation` | Executes the cases of one service |
+//! | [`search`] | Chooses seeds, and shrinks failing runs |
 
-mod background_work;
-pub mod backups;
-pub mod budget;
-mod bundles;
-pub(crate) mod case;
-pub mod coverage;
-mod damage;
-mod description;
-mod disk_space;
-pub mod events;
-mod explorer;
-mod fault_kinds;
+mod case;
 pub mod faults;
-pub mod forger;
-mod injector;
-mod intruder;
-mod lasting;
-pub mod late_commands;
-mod leaps;
-#[cfg(feature = "mutations")]
-pub mod mutants;
-mod neighbour;
-mod network;
-pub mod operator;
-pub(crate) mod options;
-pub mod overrides;
-mod partitions;
-mod paths;
-pub(crate) mod phases;
-pub(crate) mod quota;
-pub mod random;
-mod recipes;
-pub mod recovery;
-mod rollout;
-mod seal_faults;
-mod service_faults;
-mod sessions;
-mod settings;
-pub mod shrink;
-mod steady_state;
-mod stragglers;
-mod tables;
-mod tails;
+pub mod operators;
+pub mod options;
+pub mod phases;
+mod report;
+pub mod search;
+mod seeds;
+pub(crate) mod service;
+pub(crate) mod simulation;
 pub mod terminal;
-mod traps;
-mod variation;
-pub(crate) mod verdict;
-mod windows;
+mod timing;
+mod verdict;
 mod workload;
 
-pub use bundles::Bundles;
 pub use case::Case;
-pub use explorer::Explorer;
-pub use fault_kinds::{FaultId, FaultKind, LastingFault};
-pub use faults::Fault;
-pub use options::{Options, Schemas};
-pub use overrides::Overrides;
+pub use case::overrides::Overrides;
+pub use options::{Fault, FaultId, FaultKind, Options, Schemas};
 pub use phases::FurtherPhases;
-pub use recovery::HEAL_BOUND;
-pub use tables::Tables;
-pub use verdict::{Report, Verdict, VerdictKind};
-
-use crate::streams::scramble;
-
-/// Returns the seed of run `number` in the swarm (series of random runs) whose own seed is `swarm`.
-pub fn seed_of(swarm: u64, number: u64) -> u64 {
-    scramble(swarm.wrapping_add(number.wrapping_mul(0x9e37_79b9_7f4a_7c15)))
-}
+pub use report::Report;
+pub use search::explorer::Explorer;
+pub use seeds::seed_of;
+pub use timing::{HEAL_BOUND, LOOK_EVERY};
+pub use verdict::{Verdict, VerdictKind};

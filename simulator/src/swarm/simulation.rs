@@ -3,13 +3,15 @@
 use std::fmt;
 use std::sync::Arc;
 
-use super::plan::{Plan, Texts};
+use super::case::Case;
+use super::case::overrides::feature_names;
+use super::options::Options;
+use super::phases::{FurtherPhases, run_plan};
+use super::report::Report;
+use super::service::plan::{Plan, Texts};
 use crate::recording::{Recording, RecordingConfig};
-use crate::swarm::overrides::FEATURES;
-use crate::swarm::phases::run_plan;
-use crate::swarm::{Case, FurtherPhases, Options, Report};
 
-/// A [`Check`](super::Check) without the type of its service. The commands of `sim` work with it, so
+/// A [`Check`](crate::Check) without the type of its service. The commands of `sim` work with it, so
 /// they are the same for every program.
 #[derive(Clone)]
 pub struct Simulation {
@@ -20,7 +22,7 @@ pub struct Simulation {
 
 #[doc(hidden)]
 impl Simulation {
-    pub(super) fn new(plan: Plan) -> Self {
+    pub(crate) fn new(plan: Plan) -> Self {
         Self { plan: Arc::new(plan), phases: None, recorded_seeds: "" }
     }
 
@@ -77,9 +79,29 @@ impl Simulation {
         format!("{}{}", case.options(), self.phases.map(|phases| phases.describe(case)).unwrap_or_default())
     }
 
+    /// Parses the command-line arguments that select a run, as [`Case`] displays them.
+    ///
+    /// # Errors
+    /// An option or its value is unknown, or the seed is missing.
+    pub fn parse(&self, text: &str) -> Result<Case, String> {
+        Case::parse(&self.features(), text)
+    }
+
+    /// Formats a run as command-line arguments, as [`Case`] displays it. If it is shorter, it lists
+    /// the features that the run keeps instead of those that it leaves out.
+    pub fn arguments(&self, case: &Case) -> String {
+        let kept = self.features().into_iter().filter(|feature| self.without(case, feature).is_some());
+        let kept: String = kept.map(|feature| format!(",+{feature}")).collect();
+        let long = case.to_string();
+        let short = format!("--seed {} --without all{kept}{}", case.seed, case.overrides.with_all_features());
+
+        let is_same = |other: Case| other.options() == case.options() && self.describe(&other) == self.describe(case);
+        if short.len() < long.len() && self.parse(&short).is_ok_and(is_same) { short } else { long }
+    }
+
     /// Returns the names of all features that a case can leave out.
     pub fn features(&self) -> Vec<&'static str> {
-        let mut names: Vec<_> = FEATURES.iter().map(|feature| feature.name).collect();
+        let mut names = feature_names();
         for name in self.phases.map(FurtherPhases::features).unwrap_or_default() {
             if !names.contains(&name) {
                 names.push(name);
@@ -112,26 +134,41 @@ impl Simulation {
     /// program, the seed is chosen so that the run performs an upgrade.
     #[cfg(feature = "shell")]
     pub(crate) fn seed_of(&self, swarm: u64, number: u64) -> u64 {
-        let mut seed = crate::swarm::seed_of(swarm, number);
+        let mut seed = super::seeds::seed_of(swarm, number);
         while self.plan.old.is_some() && !Options::draw(seed).upgrades() {
-            seed = crate::swarm::seed_of(seed, 1);
+            seed = super::seeds::seed_of(seed, 1);
         }
         seed
     }
 
-    pub(super) fn plan(self) -> Arc<Plan> {
+    pub(crate) fn plan(self) -> Arc<Plan> {
         self.plan
     }
 
     /// Returns a simulation for tests that execute no run.
     #[cfg(test)]
     pub(crate) fn of_registers() -> Self {
-        super::check(crate::Registers::default).into()
+        Self::new(Plan::of(crate::Registers::default))
     }
 }
 
 impl fmt::Debug for Simulation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Simulation").finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_run_with_few_features_names_those() {
+        let simulation = Simulation::of_registers();
+        for seed in 0..20 {
+            let case = simulation.parse(&format!("--seed {seed} --without all,+loss --faults none")).unwrap();
+            let kept = if case.options().network.links.loss > 0.0 { ",+loss" } else { "" };
+            assert_eq!(simulation.arguments(&case), format!("--seed {seed} --without all{kept} --faults none"));
+        }
     }
 }

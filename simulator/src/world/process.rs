@@ -21,7 +21,6 @@ use super::snapshot_store::{Job, SnapshotStore};
 use super::tally::{self, CounterTotals};
 use super::transit::Datagram;
 use crate::bundles;
-use crate::check::observed::Observed;
 use crate::checkers::notices::{self, Knowledge};
 use crate::checkers::process::ProcessCheckers;
 use crate::checkers::replies::Replies;
@@ -29,6 +28,7 @@ use crate::checkers::restored::Restored;
 use crate::checkers::self_check::SelfCheck;
 use crate::checkers::{self, Checkers, Violation};
 use crate::flight::{Party, message};
+use crate::swarm::service::observed::Observed;
 use crate::twin::Twin;
 
 /// The collected outputs of a node.

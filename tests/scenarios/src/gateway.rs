@@ -112,7 +112,7 @@ fn credits_held_by_a_dead_replier_return() {
 fn swarm_runs_behind_gateways_are_clean() {
     for number in 0..20 {
         let mut options = Options::draw(swarm::seed_of(11, number));
-        options.gateway = Some(GatewayConfig {
+        options.frontend.gateway = Some(GatewayConfig {
             in_flight_max: [1, 3, 10, 1024][number as usize % 4],
             credit_deadline: Duration::from_millis([20, 100, 1_000][number as usize % 3]),
             delay_target: number.is_multiple_of(5).then_some(5 * MS),

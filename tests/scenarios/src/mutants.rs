@@ -11,8 +11,8 @@ use std::thread;
 
 use hovercraft_core::mutation::{self, Mutation};
 use lab::swarm::{self, registers};
-use simulator::swarm::mutants::{hunt, kind, run_mutated};
-use simulator::swarm::shrink::shrink;
+use simulator::swarm::search::mutants::{hunt, kind, run_mutated};
+use simulator::swarm::search::shrink::shrink;
 use simulator::swarm::{Case, Report, Verdict};
 
 /// Seed of the swarm.
@@ -66,7 +66,7 @@ fn a_failing_run_shrinks_to_a_smaller_one_that_fails_in_the_same_way() {
     assert_eq!(shrunk.report.verdict.kind(), found.verdict.kind());
     let size = |case: &Case| {
         let options = case.options();
-        (options.clients + options.plain_clients) * options.operations
+        options.clients.count() * options.workload.operations
     };
     let sizes = (size(&shrunk.case), size(&case), shrunk.report.delivered, found.delivered);
     assert!(sizes.0 * 2 < sizes.1 && sizes.2 <= sizes.3, "{sizes:?}: {}", shrunk.case);

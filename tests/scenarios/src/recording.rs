@@ -27,7 +27,7 @@ fn recording_does_not_change_a_run() {
         // A clean phase with a cluster of its own is not recorded.
         let seed = swarm::seed_of(3, number);
         let without = format!("--seed {seed} --without overload,catch-up,starts,timelines,rekeying,logs");
-        let case = Case::parse(&registers(), &without).unwrap();
+        let case = registers().parse(&without).unwrap();
         let run = |recording| registers().run_options(&case, &case.options(), recording);
         let (report, recording) = run(Some(config()));
         assert_eq!(report, registers().run(&case), "seed {seed}");

@@ -12,7 +12,7 @@ use simulator::check::{Check, Simulation, Valuewise};
 use simulator::checkers::Violation;
 use simulator::rand::Rng;
 use simulator::shell::Failure;
-use simulator::swarm::{Case, Verdict};
+use simulator::swarm::Verdict;
 
 /// Number of runs in which each mistake must be found.
 const RUNS: u64 = 200;
@@ -195,9 +195,9 @@ fn failure(mistake: Mistake) -> Failure {
     let failure = book(mistake).find(RUNS).expect("the mistake is found");
     println!("{failure}\n");
     let options = failure.shrunk.case.options();
-    let size = options.operations * (options.clients + options.plain_clients);
+    let size = options.workload.operations * options.clients.count();
     assert!(size <= 40, "{size} operations are left");
-    assert!(simulator::swarm::faults::schedule(&options).len() <= 1, "{options}");
+    assert!(options.faults().len() <= 1, "{options}");
     assert_eq!(failure.first.verdict.kind(), failure.shrunk.report.verdict.kind());
     let page = std::fs::read_to_string(failure.page.as_ref().expect("the page was written")).expect("it can be read");
     assert!(page.contains("Place(Order { side: "), "requests are readable in the page");
@@ -398,7 +398,7 @@ fn a_panic_in_a_timer_of_an_hour_is_found() {
 fn the_summary_lists_a_request_variant_and_a_callback_that_never_ran() {
     let simulation = Simulation::from(alarm_that_is_never_cleared());
     // `all` includes the leaps in time, so the timer stays pending.
-    let case = Case::parse(&simulation, "--seed 1 --mode hovercraft --without all --faults none").unwrap();
+    let case = simulation.parse("--seed 1 --mode hovercraft --without all --faults none").unwrap();
     let report = simulation.run(&case);
     assert!(!report.has_failed(), "{}", report.verdict);
 

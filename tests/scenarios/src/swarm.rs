@@ -5,7 +5,7 @@ use hovercraft_core::service::BoxError;
 use hovercraft_core::{Class, Context, QueryContext, Reply, StateMachine};
 use lab::swarm::{self, registers};
 use simulator::checkers::Violation;
-use simulator::swarm::coverage::STATES;
+use simulator::swarm::search::coverage::STATES;
 use simulator::swarm::{Case, Verdict, seed_of};
 use simulator::{Registers, Simulation};
 
@@ -50,7 +50,7 @@ fn the_log_order_proves_histories_linearizable() {
     let simulation = registers().without_search();
     for number in 0..10 {
         let without = "schemas,overload,catch-up,starts,timelines,rekeying,logs";
-        let case = Case::parse(&simulation, &format!("--seed {} --without {without}", seed_of(2, number))).unwrap();
+        let case = simulation.parse(&format!("--seed {} --without {without}", seed_of(2, number))).unwrap();
         assert_eq!(simulation.run(&case).verdict, Verdict::Clean, "{case}");
     }
 }
@@ -71,7 +71,7 @@ fn every_feature_changes_some_run() {
 fn a_snapshot_stays_until_a_slow_applier_has_installed_it() {
     let case = "--seed 1084722218079 --mode hovercraft --with nodes=5,pipeline=16 --without bundles,catch-up,steady-state,\
                 timelines,idle,kills,logs,overload,rekeying,restarts,seals,small-limits,starts,upgrades";
-    assert_eq!(registers().run(&Case::parse(&registers(), case).unwrap()).verdict, Verdict::Clean);
+    assert_eq!(registers().run(&registers().parse(case).unwrap()).verdict, Verdict::Clean);
 }
 
 /// Seeds of runs that failed with all that the swarm draws today. The comments name the cause.
@@ -247,7 +247,7 @@ fn recent_seeds_are_clean() {
         // An audit saw a newer checkpoint, which damage had hidden from the node.
         18_442_246_722_972_682_996,
     ] {
-        let report = registers().run(&Case::parse(&registers(), &format!("--seed {seed}")).unwrap());
+        let report = registers().run(&registers().parse(&format!("--seed {seed}")).unwrap());
         assert_eq!(report.verdict, Verdict::Clean, "hovercraft sim replay --seed {seed}");
     }
 }
@@ -262,7 +262,7 @@ fn kept_seeds_are_clean() {
     let later = "small-windows,few-rids,slow-steps,outages,tails,power-losses,vote-rot";
     let older = KEPT.iter().map(|seed| format!("--seed {seed} --without bundles,{later}"));
     for case in older.chain(KEPT_WITH_BUNDLES.iter().map(|seed| format!("--seed {seed} --without {later}"))) {
-        let report = registers().run(&Case::parse(&registers(), &case).unwrap());
+        let report = registers().run(&registers().parse(&case).unwrap());
         assert_eq!(report.verdict, Verdict::Clean, "hovercraft sim replay {case}");
     }
 }

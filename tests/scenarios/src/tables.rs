@@ -100,7 +100,8 @@ fn first() -> First {
 #[track_caller]
 fn assert_clean(simulation: impl Into<Simulation>) {
     let (simulation, mut saved) = (simulation.into(), 0);
-    let is_wanted = |options: Options| options.upgrades() && options.disk.is_some() && options.tables.is_some();
+    let is_wanted =
+        |options: Options| options.upgrades() && options.disks.is_durable() && options.service.tables.is_some();
     for seed in (0..).map(|number| seed_of(1, number)).filter(|seed| is_wanted(Options::draw(*seed))).take(RUNS) {
         let report = simulation.run(&Case::of(seed));
         assert!(!report.has_failed(), "seed {seed}: {}\n{}", report.verdict, report.log.join("\n"));
@@ -227,7 +228,7 @@ fn rows_get_new_fields_while_workers_undo_writes() {
 #[test]
 fn a_failed_write_that_has_raised_a_counter_is_reported_with_one_call() {
     let simulation = Simulation::from(check(branches::<Plain, true>));
-    let report = simulation.run(&Case::parse(&simulation, "--seed 1 --without all --faults none").unwrap());
+    let report = simulation.run(&simulation.parse("--seed 1 --without all --faults none").unwrap());
     let text = report.verdict.to_string();
     assert!(text.contains("a field that is not undone") && text.contains(".writes"), "{text}");
     assert_eq!(text.split_once("this suffices:\n").map(|(_, calls)| calls.lines().count()), Some(1), "{text}");

@@ -26,7 +26,7 @@ fn another_process_reproduces_a_run_from_its_seed() {
 #[test]
 fn the_replay_command_contains_all_overrides() {
     let mut overrides = Overrides::default();
-    overrides.leave_out(&registers(), "loss").expect("`loss` is a feature");
+    overrides.leave_out(&registers().features(), "loss").expect("`loss` is a feature");
     overrides.set("operations=5").expect("`operations` is a quantity");
     overrides.keep_none();
     let case = Case { seed: 7, overrides };

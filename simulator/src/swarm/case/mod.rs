@@ -1,12 +1,13 @@
 //! Description of a run, as given on a command line.
 
+pub(super) mod overrides;
+
 use std::fmt;
 
 use hovercraft_core::Mode;
 
+use self::overrides::Overrides;
 use super::options::Options;
-use super::overrides::Overrides;
-use crate::Simulation;
 
 /// A run: its seed, and the changes to the options that the seed draws.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -28,25 +29,12 @@ impl Case {
         self.overrides.draw(self.seed)
     }
 
-    /// Formats the run as command-line arguments, like [`Display`](fmt::Display). If it is shorter,
-    /// it lists the features that the run keeps instead of those that it leaves out.
-    pub fn arguments(&self, simulation: &Simulation) -> String {
-        let kept = simulation.features().into_iter().filter(|feature| simulation.without(self, feature).is_some());
-        let kept: String = kept.map(|feature| format!(",+{feature}")).collect();
-        let (long, short) = (
-            self.to_string(),
-            format!("--seed {} --without all{kept}{}", self.seed, self.overrides.with_all_features()),
-        );
-        let is_same =
-            |case: Self| case.options() == self.options() && simulation.describe(&case) == simulation.describe(self);
-        if short.len() < long.len() && Self::parse(simulation, &short).is_ok_and(is_same) { short } else { long }
-    }
-
-    /// Parses the arguments that [`Display`](fmt::Display) formats, for a run of `simulation`.
+    /// Parses the arguments that [`Display`](fmt::Display) formats, for a simulation with these
+    /// `features`.
     ///
     /// # Errors
     /// An option or its value is unknown, or the seed is missing.
-    pub fn parse(simulation: &Simulation, text: &str) -> Result<Self, String> {
+    pub(super) fn parse(features: &[&'static str], text: &str) -> Result<Self, String> {
         let (mut seed, mut overrides) = (None, Overrides::default());
         let words: Vec<&str> = text.split_whitespace().collect();
         for pair in words.chunks(2) {
@@ -58,7 +46,7 @@ impl Case {
                         let mode = MODES.into_iter().find(|mode| mode.name() == item);
                         overrides.set_mode(mode.ok_or_else(|| format!("{item} is not a mode"))?);
                     }
-                    "--without" => overrides.leave_out(simulation, item)?,
+                    "--without" => overrides.leave_out(features, item)?,
                     "--with" => overrides.set(item)?,
                     "--faults" if item == "none" => overrides.keep_none(),
                     "--faults" => overrides.keep(item.parse()?),
@@ -82,15 +70,23 @@ impl fmt::Display for Case {
 
 #[cfg(test)]
 mod tests {
+    use super::overrides::feature_names;
     use super::*;
 
     #[test]
-    fn a_run_with_few_features_names_those() {
-        let simulation = Simulation::of_registers();
-        for seed in 0..20 {
-            let case = Case::parse(&simulation, &format!("--seed {seed} --without all,+loss --faults none")).unwrap();
-            let kept = if case.options().network.loss > 0.0 { ",+loss" } else { "" };
-            assert_eq!(case.arguments(&simulation), format!("--seed {seed} --without all{kept} --faults none"));
+    fn printed_overrides_can_be_parsed() {
+        let parse = |text: &str| Case::parse(&feature_names(), &format!("--seed 1 {text}")).map(|case| case.overrides);
+        for text in [
+            "",
+            " --mode raft --without loss,splits --with fault-time=120000us,nodes=3 --faults pause1,kill2",
+            " --faults none",
+        ] {
+            assert_eq!(parse(text).unwrap().to_string(), text);
+        }
+        assert_eq!(parse("--with fault-time=120ms"), parse("--with fault-time=120000us"));
+        let wrong = ["--without snow", "--with nodes=10", "--with nodes=0", "--with nodes", "--with fault-time=3"];
+        for wrong in wrong.into_iter().chain(["--with snow=1", "--faults snow1", "--with fault-time=99999999999999s"]) {
+            assert!(parse(wrong).is_err(), "{wrong}");
         }
     }
 
@@ -102,10 +98,10 @@ mod tests {
              --faults pause1,kill2",
             "--seed 0 --faults none",
         ] {
-            assert_eq!(Case::parse(&Simulation::of_registers(), text).unwrap().to_string(), text);
+            assert_eq!(Case::parse(&feature_names(), text).unwrap().to_string(), text);
         }
         for wrong in ["", "--without loss", "--seed", "--seed x", "--seed 1 --snow 2", "--seed 1 --mode snow"] {
-            assert!(Case::parse(&Simulation::of_registers(), wrong).is_err(), "{wrong}");
+            assert!(Case::parse(&feature_names(), wrong).is_err(), "{wrong}");
         }
     }
 }

@@ -2,7 +2,7 @@
 //!
 //! Two tables define all changes: [`FEATURES`] lists what can be left out, and [`QUANTITIES`] what
 //! can be set. A new line there makes an option available to the command line, to replay commands
-//! and to the shrinker. [Further phases](super::FurtherPhases) bring features of their own.
+//! and to the shrinker. [Further phases](crate::swarm::FurtherPhases) bring features of their own.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -10,16 +10,15 @@ use std::time::Duration;
 
 use hovercraft_core::Mode;
 
-use super::fault_kinds::FaultId;
-use super::options::Options;
+use crate::NetworkConfig;
+use crate::swarm::options::{ENOUGH_FOR_ALL_REPLIES, FaultId, Options};
 use crate::world::ExitDetectionConfig;
-use crate::{NetworkConfig, Simulation};
 
 /// A feature that can be left out of a run.
 #[derive(Clone, Copy, Debug)]
-pub struct Feature {
+pub(crate) struct Feature {
     /// Name on the command line.
-    pub name: &'static str,
+    pub(crate) name: &'static str,
     leave_out: fn(&mut Options),
 }
 
@@ -28,190 +27,195 @@ const fn feature(name: &'static str, leave_out: fn(&mut Options)) -> Feature {
 }
 
 /// All features that can be left out of a run.
-pub const FEATURES: &[Feature] = &[
-    feature("splits", |o| o.splits = false),
-    feature("one-way", |o| o.one_way = false),
-    feature("partial", |o| o.partial = false),
-    feature("isolations", |o| o.isolations = false),
-    feature("stragglers", |o| o.stragglers = false),
-    feature("loopback", |o| o.loopback = false),
-    feature("pauses", |o| o.pauses = false),
-    feature("kills", |o| o.kills = 0),
-    feature("unreliable-ends", |o| o.ends = ExitDetectionConfig::default()),
-    feature("breaks", |o| o.breaks = false),
-    feature("joins", |o| o.joins = false),
-    feature("leaves", |o| o.leaves = false),
-    feature("replaces", |o| o.replaces = false),
-    feature("transfers", |o| o.transfers = false),
-    feature("restarts", |o| o.restarts = false),
-    feature("backups", |o| o.backups = false),
-    feature("rollbacks", |o| o.rollbacks = false),
-    feature("late-starts", |o| o.late_starts = false),
-    feature("launch-crashes", |o| o.launch_crashes = 0.0),
-    feature("settings", |o| o.settings = false),
-    feature("upgrades", |o| o.upgrade = false),
-    feature("downgrades", |o| o.downgrades = false),
-    feature("holds", |o| o.holds = false),
-    feature("upgrade-at-once", |o| o.upgrade_at_once = false),
-    feature("cluster-ids", |o| o.cluster_ids = false),
-    feature("neighbour", |o| o.neighbour = false),
-    feature("slow-services", |o| o.slow_services = false),
-    feature("wrong-dates", |o| o.wrong_dates = false),
-    feature("small-buffers", |o| o.small_buffers = false),
-    feature("large-states", |o| o.large_states = false),
-    feature("schemas", |o| o.schemas = None),
-    feature("panics", |o| o.panics = false),
-    feature("damaged-state", |o| o.damaged_state = false),
-    feature("laggards", |o| o.laggards = false),
-    feature("snapshot-commands", |o| o.snapshot_commands = false),
-    feature("intruder", |o| o.intruder = false),
-    feature("anonymous", |o| o.anonymous = false),
-    feature("abandons", |o| o.abandons = false),
-    feature("small-windows", |o| o.small_windows = false),
-    feature("few-rids", |o| o.few_rids = None),
-    feature("slow-steps", |o| o.slow_steps = false),
-    feature("outages", |o| o.outage = None),
-    feature("tails", |o| o.tails = false),
-    feature("power-losses", |o| o.power_losses = false),
-    feature("vote-rot", |o| o.vote_rot = false),
-    feature("batches", |o| o.turn = None),
-    feature("closes", |o| o.closes = 0.0),
-    feature("keep-alives", |o| o.own_expiry = None),
-    feature("reminders", |o| o.reminders = 0.0),
+pub(crate) const FEATURES: &[Feature] = &[
+    feature("splits", |o| o.partitions.splits = false),
+    feature("one-way", |o| o.partitions.one_way = false),
+    feature("partial", |o| o.partitions.partial = false),
+    feature("isolations", |o| o.partitions.isolations = false),
+    feature("stragglers", |o| o.network.stragglers = false),
+    feature("loopback", |o| o.network.loopback = false),
+    feature("pauses", |o| o.processes.pauses = false),
+    feature("kills", |o| o.processes.kills = 0),
+    feature("unreliable-ends", |o| o.processes.ends = ExitDetectionConfig::default()),
+    feature("breaks", |o| o.processes.breaks = false),
+    feature("joins", |o| o.operator.joins = false),
+    feature("leaves", |o| o.operator.leaves = false),
+    feature("replaces", |o| o.operator.replaces = false),
+    feature("transfers", |o| o.operator.transfers = false),
+    feature("restarts", |o| o.operator.restarts = false),
+    feature("backups", |o| o.operator.backups = false),
+    feature("rollbacks", |o| o.disks.rollbacks = false),
+    feature("late-starts", |o| o.processes.late_starts = false),
+    feature("launch-crashes", |o| o.processes.launch_crashes = 0.0),
+    feature("settings", |o| o.operator.settings = false),
+    feature("upgrades", |o| o.upgrade.is_wanted = false),
+    feature("downgrades", |o| o.upgrade.downgrades = false),
+    feature("holds", |o| o.upgrade.holds = false),
+    feature("upgrade-at-once", |o| o.upgrade.at_once = false),
+    feature("cluster-ids", |o| o.cluster.cluster_ids = false),
+    feature("neighbour", |o| o.cluster.neighbour = false),
+    feature("slow-services", |o| o.service.slowdowns = false),
+    feature("wrong-dates", |o| o.clocks.wrong_dates = false),
+    feature("small-buffers", |o| o.limits.small_buffers = false),
+    feature("large-states", |o| o.service.large_states = false),
+    feature("schemas", |o| o.service.schemas = None),
+    feature("panics", |o| o.service.panics = false),
+    feature("damaged-state", |o| o.service.damaged_state = false),
+    feature("laggards", |o| o.partitions.laggards = false),
+    feature("snapshot-commands", |o| o.operator.snapshot_commands = false),
+    feature("intruder", |o| o.security.intruder = false),
+    feature("anonymous", |o| o.sessions.anonymous = false),
+    feature("abandons", |o| o.sessions.abandons = false),
+    feature("small-windows", |o| o.limits.small_windows = false),
+    feature("few-rids", |o| o.clients.few_rids = None),
+    feature("slow-steps", |o| o.processes.slow_steps = false),
+    feature("outages", |o| o.partitions.outage = None),
+    feature("tails", |o| o.partitions.tails = false),
+    feature("power-losses", |o| o.disks.power_losses = false),
+    feature("vote-rot", |o| o.disks.vote_rot = false),
+    feature("batches", |o| o.network.turn = None),
+    feature("closes", |o| o.sessions.closes = 0.0),
+    feature("keep-alives", |o| o.sessions.own_expiry = None),
+    feature("reminders", |o| o.workload.reminders = 0.0),
     feature("aggregator", |o| {
-        if o.mode == Mode::HovercraftPlusPlus {
-            o.mode = Mode::Hovercraft;
+        if o.cluster.mode == Mode::HovercraftPlusPlus {
+            o.cluster.mode = Mode::Hovercraft;
         }
     }),
-    feature("aggregator-crashes", |o| o.aggregator_crashes = false),
-    feature("aggregator-pauses", |o| o.aggregator_pauses = false),
-    feature("aggregator-cuts", |o| o.aggregator_cuts = false),
-    feature("aggregator-twins", |o| o.aggregator_twins = false),
-    feature("gateway", |o| o.gateway = None),
+    feature("aggregator-crashes", |o| o.aggregator.crashes = false),
+    feature("aggregator-pauses", |o| o.aggregator.pauses = false),
+    feature("aggregator-cuts", |o| o.aggregator.cuts = false),
+    feature("aggregator-twins", |o| o.aggregator.twins = false),
+    feature("gateway", |o| o.frontend.gateway = None),
     feature("router", |o| {
-        o.router_draw = None;
-        o.set_mode(o.mode);
+        o.frontend.router = None;
+        o.set_mode(o.cluster.mode);
     }),
-    feature("keys", |o| o.keys = false),
-    feature("seals", |o| o.seals = false),
-    feature("replays", |o| o.replays = false),
-    feature("protector-clocks", |o| o.protector_clocks = false),
-    feature("key-reloads", |o| o.key_reloads = false),
-    feature("forgeries", |o| o.forgeries = false),
-    feature("moves", |o| o.moves = false),
-    feature("multicast-failures", |o| o.multicast_failures = false),
-    feature("nats", |o| o.nats = false),
-    feature("imposters", |o| o.imposters = 0.0),
-    feature("gateway-crashes", |o| o.gateway_crashes = false),
-    feature("gateway-pauses", |o| o.gateway_pauses = false),
-    feature("gateway-cuts", |o| o.gateway_cuts = false),
-    feature("unicast", |o| o.unicast = false),
-    feature("drift", |o| o.drift_ppm_max = 0),
-    feature("jumps", |o| o.jump_max = Duration::ZERO),
-    feature("leaps", |o| o.leaps = false),
-    feature("final-leaps", |o| o.final_leaps = false),
-    feature("late-commands", |o| o.late_commands = false),
-    feature("stalls", |o| o.stall_max = Duration::ZERO),
-    feature("disks", |o| o.disk = None),
-    feature("crashes", |o| o.crashes = false),
-    feature("file-crashes", |o| o.file_crashes = false),
-    feature("install-crashes", |o| o.install_crashes = false),
-    feature("start-crashes", |o| o.storage.start_crashes = false),
-    feature("small-segments", |o| o.storage.segment_bytes = 1 << 20),
-    feature("small-disks", |o| o.storage.is_small = false),
-    feature("durability-os", |o| o.storage.syncs = true),
-    feature("overwrites-in-place", |o| o.storage.overwrites_in_place = false),
-    feature("blackouts", |o| o.blackouts = false),
-    feature("disk-faults", |o| o.disk_faults = false),
-    feature("slow-disks", |o| o.slow_disks = false),
-    feature("loss", |o| o.network.loss = 0.0),
-    feature("duplicates", |o| o.network.duplicate = 0.0),
-    feature("corruption", |o| o.network.corrupt = 0.0),
-    feature("jitter", |o| o.network.latency = NetworkConfig::default().latency),
-    feature("spikes", |o| o.network.spikes = 0.0),
-    feature("reordering", |o| o.network.reorder = 0.0),
-    feature("bandwidth", |o| o.network.bandwidth = None),
-    feature("processing", |o| (o.network.processing, o.slow) = (Duration::ZERO, None)),
-    feature("small-sockets", |o| o.network.socket_max = NetworkConfig::default().socket_max),
-    feature("receiver-loss", |o| o.receiver_loss.fill(0.0)),
-    feature("deaf", |o| o.deaf = None),
-    feature("plain-clients", |o| o.plain_clients = 0),
-    feature("cancels", |o| o.cancels = 0.0),
-    feature("large", |o| o.large = 0.0),
-    feature("oversized", |o| o.oversized = 0.0),
-    feature("long-replies", |o| o.long_replies = 0.0),
-    feature("wrong-kinds", |o| (o.wrong_kinds, o.policy) = (0.0, None)),
-    feature("lasting", |o| o.lasting = None),
-    feature("steady-state", |o| o.steady_state = false),
-    feature("idle", |o| o.idle = false),
-    feature("distance", |o| o.distant = None),
-    feature("service-time", |o| o.service_time = Duration::ZERO),
-    feature("rests", |o| o.rests = 0.0),
-    feature("reads", |o| o.mix[0] = 0),
-    feature("sets", |o| o.mix[1] = 0),
-    feature("cas", |o| o.mix[2] = 0),
-    feature("direct-reads", |o| o.direct_reads = false),
-    feature("tables", |o| o.tables = None),
-    feature("bundles", |o| o.bundles = None),
+    feature("keys", |o| o.security.keys = false),
+    feature("seals", |o| o.security.seals = false),
+    feature("replays", |o| o.security.replays = false),
+    feature("protector-clocks", |o| o.security.protector_clocks = false),
+    feature("key-reloads", |o| o.security.key_reloads = false),
+    feature("forgeries", |o| o.security.forgeries = false),
+    feature("moves", |o| o.network.moves = false),
+    feature("multicast-failures", |o| o.network.multicast_failures = false),
+    feature("nats", |o| o.network.nats = false),
+    feature("imposters", |o| o.security.imposters = 0.0),
+    feature("gateway-crashes", |o| o.frontend.crashes = false),
+    feature("gateway-pauses", |o| o.frontend.pauses = false),
+    feature("gateway-cuts", |o| o.frontend.cuts = false),
+    feature("unicast", |o| o.network.unicast = false),
+    feature("drift", |o| o.clocks.drift_ppm_max = 0),
+    feature("jumps", |o| o.clocks.jump_max = Duration::ZERO),
+    feature("leaps", |o| o.clocks.leaps = false),
+    feature("final-leaps", |o| o.ending.final_leaps = false),
+    feature("late-commands", |o| o.operator.late_commands = false),
+    feature("stalls", |o| o.clocks.stall_max = Duration::ZERO),
+    feature("disks", |o| o.disks.speed = None),
+    feature("crashes", |o| o.processes.crashes = false),
+    feature("file-crashes", |o| o.disks.file_crashes = false),
+    feature("install-crashes", |o| o.disks.install_crashes = false),
+    feature("start-crashes", |o| o.disks.storage.start_crashes = false),
+    feature("small-segments", |o| o.disks.storage.segment_bytes = 1 << 20),
+    feature("small-disks", |o| o.disks.storage.is_small = false),
+    feature("durability-os", |o| o.disks.storage.syncs = true),
+    feature("overwrites-in-place", |o| o.disks.storage.overwrites_in_place = false),
+    feature("blackouts", |o| o.disks.blackouts = false),
+    feature("disk-faults", |o| o.disks.failures = false),
+    feature("slow-disks", |o| o.disks.slowdowns = false),
+    feature("loss", |o| o.network.links.loss = 0.0),
+    feature("duplicates", |o| o.network.links.duplicate = 0.0),
+    feature("corruption", |o| o.network.links.corrupt = 0.0),
+    feature("jitter", |o| o.network.links.latency = NetworkConfig::default().latency),
+    feature("spikes", |o| o.network.links.spikes = 0.0),
+    feature("reordering", |o| o.network.links.reorder = 0.0),
+    feature("bandwidth", |o| o.network.links.bandwidth = None),
+    feature("processing", |o| (o.network.links.processing, o.network.slow) = (Duration::ZERO, None)),
+    feature("small-sockets", |o| o.network.links.socket_max = NetworkConfig::default().socket_max),
+    feature("receiver-loss", |o| o.network.receiver_loss.fill(0.0)),
+    feature("deaf", |o| o.network.deaf = None),
+    feature("plain-clients", |o| o.clients.plain = 0),
+    feature("cancels", |o| o.workload.cancels = 0.0),
+    feature("large", |o| o.workload.large = 0.0),
+    feature("oversized", |o| o.workload.oversized = 0.0),
+    feature("long-replies", |o| o.workload.long_replies = 0.0),
+    feature("wrong-kinds", |o| (o.workload.wrong_kinds, o.clients.policy) = (0.0, None)),
+    feature("lasting", |o| o.schedule.lasting = None),
+    feature("steady-state", |o| o.ending.steady_state = false),
+    feature("idle", |o| o.ending.idle = false),
+    feature("distance", |o| o.network.distant = None),
+    feature("service-time", |o| o.service.time = Duration::ZERO),
+    feature("rests", |o| o.sessions.rests = 0.0),
+    feature("reads", |o| o.workload.mix[0] = 0),
+    feature("sets", |o| o.workload.mix[1] = 0),
+    feature("cas", |o| o.workload.mix[2] = 0),
+    feature("direct-reads", |o| o.clients.direct_reads = false),
+    feature("tables", |o| o.service.tables = None),
+    feature("bundles", |o| o.clients.bundles = None),
     feature("session-limits", |o| {
         let limits = hovercraft_core::session::SessionLimits::default();
-        (o.session_expiry, o.sessions_max) = (limits.session_expiry, limits.sessions_max);
-        o.reply_cache_bytes_max = super::workload::ENOUGH_FOR_ALL_REPLIES;
-        o.seq_window = limits.seq_window;
+        (o.sessions.expiry, o.sessions.count_max) = (limits.session_expiry, limits.sessions_max);
+        o.sessions.reply_cache_bytes_max = ENOUGH_FOR_ALL_REPLIES;
+        o.sessions.seq_window = limits.seq_window;
     }),
-    feature("short-log", |o| o.retained_entries_max = hovercraft_core::Limits::default().retention.entries_max),
-    feature("snapshots", |o| o.snapshot_after = hovercraft_core::Limits::default().snapshots.after_entries),
+    feature("short-log", |o| o.limits.retained_entries_max = hovercraft_core::Limits::default().retention.entries_max),
+    feature("snapshots", |o| o.limits.snapshot_after = hovercraft_core::Limits::default().snapshots.after_entries),
     feature("small-limits", |o| {
         let limits = hovercraft_core::Limits::default();
-        o.replier_queue_max = limits.replier_queue_max;
-        o.window_entries_max = limits.window_entries_max;
-        o.batch_entries_max = limits.batch_entries_max;
-        o.chunks_max = limits.snapshots.chunks_in_flight_max;
-        o.held_entries_max = limits.snapshots.hold_entries_max;
-        o.unordered_max = limits.unordered.count_max;
-        o.order_age_max = hovercraft_core::Timing::default().order_age_max;
-        o.fetches_max = limits.fetch.in_flight_max;
+        o.limits.replier_queue_max = limits.replier_queue_max;
+        o.limits.window_entries_max = limits.window_entries_max;
+        o.limits.batch_entries_max = limits.batch_entries_max;
+        o.limits.chunks_max = limits.snapshots.chunks_in_flight_max;
+        o.limits.held_entries_max = limits.snapshots.hold_entries_max;
+        o.limits.unordered_max = limits.unordered.count_max;
+        o.limits.order_age_max = hovercraft_core::Timing::default().order_age_max;
+        o.limits.fetches_max = limits.fetch.in_flight_max;
     }),
 ];
 
+/// Returns the names of all [`FEATURES`].
+pub(crate) fn feature_names() -> Vec<&'static str> {
+    FEATURES.iter().map(|feature| feature.name).collect()
+}
+
 /// A numeric option of a run.
 #[derive(Clone, Copy, Debug)]
-pub struct Quantity {
+pub(crate) struct Quantity {
     /// Name on the command line.
-    pub name: &'static str,
+    pub(crate) name: &'static str,
     /// Unit that follows the number; empty for a count.
-    pub unit: &'static str,
+    pub(crate) unit: &'static str,
     /// Minimum value.
-    pub least: u64,
+    pub(crate) least: u64,
     /// Maximum value.
-    pub most: u64,
+    pub(crate) most: u64,
     get: fn(&Options) -> u64,
     set: fn(&mut Options, u64),
 }
 
 impl Quantity {
     /// Returns the value in these options.
-    pub fn of(&self, options: &Options) -> u64 {
+    pub(crate) fn of(&self, options: &Options) -> u64 {
         (self.get)(options)
     }
 }
 
 /// All numeric options that can be set.
-pub const QUANTITIES: &[Quantity] = &[
+pub(crate) const QUANTITIES: &[Quantity] = &[
     Quantity {
         name: "fault-time",
         unit: "us",
         least: 1_000,
         most: 60_000_000,
-        get: |o| o.fault_time.as_micros() as u64,
-        set: |o, micros| o.fault_time = Duration::from_micros(micros),
+        get: |o| o.schedule.fault_time.as_micros() as u64,
+        set: |o, micros| o.schedule.fault_time = Duration::from_micros(micros),
     },
-    count("operations", 1, 100_000, |o| o.operations as u64, |o, n| o.operations = n as usize),
-    count("clients", 1, 100, |o| o.clients as u64, |o, n| o.clients = n as usize),
-    count("nodes", 1, 9, |o| o.nodes.into(), |o, n| o.set_nodes(n as u16)),
-    count("spares", 0, 5, |o| o.spares.into(), |o, n| o.spares = n as u16),
-    count("pipeline", 1, 1_000, |o| o.pipeline as u64, |o, n| o.pipeline = n as usize),
-    count("registers", 1, 1_000, |o| o.registers, |o, n| o.registers = n),
+    count("operations", 1, 100_000, |o| o.workload.operations as u64, |o, n| o.workload.operations = n as usize),
+    count("clients", 1, 100, |o| o.clients.with_sessions as u64, |o, n| o.clients.with_sessions = n as usize),
+    count("nodes", 1, 9, |o| o.cluster.nodes.into(), |o, n| o.set_nodes(n as u16)),
+    count("spares", 0, 5, |o| o.cluster.spares.into(), |o, n| o.cluster.spares = n as u16),
+    count("pipeline", 1, 1_000, |o| o.workload.pipeline as u64, |o, n| o.workload.pipeline = n as usize),
+    count("registers", 1, 1_000, |o| o.workload.registers, |o, n| o.workload.registers = n),
 ];
 
 const fn count(
@@ -241,13 +245,12 @@ impl Overrides {
         self.mode = Some(mode);
     }
 
-    /// Disables the feature `name` in the runs of `simulation`. `all` disables every feature, and
-    /// `+name` enables that feature again.
+    /// Disables the feature `name`, which is one of the `known` features of the simulation. `all`
+    /// disables every feature, and `+name` enables that feature again.
     ///
     /// # Errors
     /// There is no feature of this name.
-    pub fn leave_out(&mut self, simulation: &Simulation, name: &str) -> Result<(), String> {
-        let known = simulation.features();
+    pub fn leave_out(&mut self, known: &[&'static str], name: &str) -> Result<(), String> {
         if name == "all" {
             self.without.extend(known);
             return Ok(());
@@ -303,7 +306,7 @@ impl Overrides {
         for feature in FEATURES.iter().filter(|feature| self.leaves_out(feature.name)) {
             (feature.leave_out)(&mut options);
         }
-        options.only = self.faults.clone();
+        options.schedule.only = self.faults.clone();
         options
     }
 
@@ -315,20 +318,20 @@ impl Overrides {
     }
 
     /// Returns a copy of these overrides that leaves out no feature.
-    pub(super) fn with_all_features(&self) -> Self {
+    pub(crate) fn with_all_features(&self) -> Self {
         Self { without: BTreeSet::new(), ..self.clone() }
     }
 
     /// Returns a copy of these overrides that sets a quantity to `value`. `quantity` is an index
     /// into `QUANTITIES`.
-    pub(super) fn with(&self, quantity: usize, value: u64) -> Self {
+    pub(crate) fn with(&self, quantity: usize, value: u64) -> Self {
         let mut smaller = self.clone();
         smaller.with.insert(quantity, value);
         smaller
     }
 
     /// Returns a copy of these overrides that keeps only these temporary faults.
-    pub(super) fn only(&self, faults: BTreeSet<FaultId>) -> Self {
+    pub(crate) fn only(&self, faults: BTreeSet<FaultId>) -> Self {
         Self { faults: Some(faults), ..self.clone() }
     }
 }
@@ -370,27 +373,6 @@ fn parse_micros(text: &str) -> Option<u64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::swarm::Case;
-
-    fn parse(text: &str) -> Result<Overrides, String> {
-        Ok(Case::parse(&Simulation::of_registers(), &format!("--seed 1 {text}"))?.overrides)
-    }
-
-    #[test]
-    fn printed_overrides_can_be_parsed() {
-        for text in [
-            "",
-            " --mode raft --without loss,splits --with fault-time=120000us,nodes=3 --faults pause1,kill2",
-            " --faults none",
-        ] {
-            assert_eq!(parse(text).unwrap().to_string(), text);
-        }
-        assert_eq!(parse("--with fault-time=120ms"), parse("--with fault-time=120000us"));
-        let wrong = ["--without snow", "--with nodes=10", "--with nodes=0", "--with nodes", "--with fault-time=3"];
-        for wrong in wrong.into_iter().chain(["--with snow=1", "--faults snow1", "--with fault-time=99999999999999s"]) {
-            assert!(parse(wrong).is_err(), "{wrong}");
-        }
-    }
 
     #[test]
     fn every_quantity_changes_some_run() {
@@ -409,11 +391,11 @@ mod tests {
         overrides.set("nodes=2").unwrap();
         for seed in 0..200 {
             let options = overrides.draw(seed);
-            assert!(options.kills == 0 && options.deaf.is_none_or(|id| id <= options.nodes));
-            assert_eq!(options.receiver_loss.len(), usize::from(options.nodes));
+            assert!(options.processes.kills == 0 && options.network.deaf.is_none_or(|id| id <= options.cluster.nodes));
+            assert_eq!(options.network.receiver_loss.len(), usize::from(options.cluster.nodes));
         }
         overrides.set_mode(Mode::Unreplicated);
-        overrides.leave_out(&Simulation::of_registers(), "router").unwrap();
-        assert_eq!(overrides.draw(1).nodes, 1);
+        overrides.leave_out(&feature_names(), "router").unwrap();
+        assert_eq!(overrides.draw(1).cluster.nodes, 1);
     }
 }

@@ -11,7 +11,7 @@ use crate::World;
 
 /// Time after the last fault during which nodes with damaged disks must recover on their own,
 /// before the simulator restores their lost data.
-pub(super) const HELP_AFTER: Duration = Duration::from_millis(500);
+pub(crate) const HELP_AFTER: Duration = Duration::from_millis(500);
 
 /// Flips a bit on the disk of the running node `id`, or on any number of disks at their next start
 /// and in their next received snapshot. Returns `None` if no bit could be flipped.
@@ -42,7 +42,7 @@ pub(super) fn flip_bit(world: &mut World, id: u16, rng: &mut SmallRng) -> Option
 /// It does so only while there is no leader. The protocol would otherwise
 /// wait for ever. Nodes in `affected` have lasting faults and do not count as senders, although a
 /// majority may need one of them.
-pub(super) fn return_lost_data(world: &mut World, affected: &BTreeSet<u16>) {
+pub(crate) fn return_lost_data(world: &mut World, affected: &BTreeSet<u16>) {
     let waiting = |id: &u16| world.leader().is_none() && is_lost(world, *id, affected);
     for id in world.running().into_iter().filter(waiting).collect::<Vec<_>>() {
         world.kill(id);

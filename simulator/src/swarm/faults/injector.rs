@@ -7,30 +7,27 @@ use r2p2::Instant;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use super::backups::Backups;
-use super::disk_space::{self, Supervisor};
-use super::fault_kinds::{FaultId, FaultKind};
-use super::faults::{Fault, schedule};
+use super::damage;
 use super::forger::Forger;
-use super::intruder;
-use super::lasting;
-use super::late_commands::{self, LateCommands};
-use super::leaps;
-use super::operator::Operator;
-use super::options::Options;
 use super::partitions::{
     aggregator_pairs, around_leader, around_leader_and_clients, around_minority, between_all, gateway_pairs, pairs,
     sides, with_operators,
 };
 use super::paths::PathFaults;
-use super::rollout::Rollout;
-use super::seal_faults::{self, SealFaults};
-use super::service_faults::ServiceFaults;
-use super::settings;
+use super::seals::{self, SealFaults};
+use super::service::ServiceFaults;
 use super::stragglers::Stragglers;
 use super::tails::Tail;
-use super::traps::{RETAINED_MAX, Traps};
+use super::traps::Traps;
+use super::{intruder, lasting, leaps};
 use crate::streams::stream;
+use crate::swarm::operators::backups::Backups;
+use crate::swarm::operators::disk_space::{self, Supervisor};
+use crate::swarm::operators::late_commands::{self, LateCommands};
+use crate::swarm::operators::membership::Operator;
+use crate::swarm::operators::rollout::Rollout;
+use crate::swarm::operators::settings;
+use crate::swarm::options::{Fault, FaultId, FaultKind, Options, RETAINED_MAX};
 use crate::world::{DiskConfig, DiskFault, DiskTrap, Squeeze, Step};
 use crate::{NetworkConfig, Party, World};
 
@@ -64,7 +61,7 @@ const STEPS: [Option<Step>; 10] = {
 
 /// Starts and ends faults when they are due.
 #[derive(Debug, Default)]
-pub(super) struct Injector {
+pub(crate) struct Injector {
     /// Pending starts and ends, in order. The number distinguishes those at the same time.
     due: BTreeMap<(Instant, u64), FaultChange>,
     changes: u64,
@@ -113,23 +110,23 @@ enum FaultChange {
 
 impl Injector {
     /// Applies the faults that last for the whole fault phase, and schedules the others.
-    pub(super) fn new(options: &Options, world: &mut World) -> Self {
+    pub(crate) fn new(options: &Options, world: &mut World) -> Self {
         lasting_rules(options, world);
-        if let Some((slow, processing)) = options.slow {
+        if let Some((slow, processing)) = options.network.slow {
             world.host_mut(slow).settings_mut().processing = Some(processing);
         }
-        if let Some((distant, one_way)) = options.distant {
+        if let Some((distant, one_way)) = options.network.distant {
             world.set_distance(Party::Node(distant), one_way);
         }
         (1..=world.hosts()).for_each(|id| world.host_mut(id).settings_mut().service_time = options.time_of_service());
         let mut injector =
             Self { operator: Operator::new(options), rollout: Rollout::new(options, world), ..Self::default() };
-        world.impersonate(options.imposters);
-        if options.forgeries {
+        world.impersonate(options.security.imposters);
+        if options.security.forgeries {
             injector.forger.listen(world);
         }
-        injector.end = world.now() + options.fault_time;
-        for fault in schedule(options) {
+        injector.end = world.now() + options.schedule.fault_time;
+        for fault in options.faults() {
             if fault.id.kind == FaultKind::Outage {
                 injector.end = injector.end.max(world.now() + fault.at + fault.lasts);
             }
@@ -139,28 +136,28 @@ impl Injector {
     }
 
     /// Returns the end of the fault phase. Only an outage extends the phase beyond `fault_time`.
-    pub(super) fn end(&self) -> Instant {
+    pub(crate) fn end(&self) -> Instant {
         self.end
     }
 
     /// Returns whether a `Tail` fault has begun since the last call, so that all clients must send
     /// a burst of requests.
-    pub(super) fn take_burst(&mut self) -> bool {
+    pub(crate) fn take_burst(&mut self) -> bool {
         std::mem::take(&mut self.wants_burst)
     }
 
     /// Returns when the next fault starts or ends.
-    pub(super) fn next(&self) -> Instant {
+    pub(crate) fn next(&self) -> Instant {
         self.due.first_key_value().map_or(Instant::FAR_FUTURE, |((at, _), _)| *at)
     }
 
     /// Returns the nodes with a fault that never ends.
-    pub(super) fn affected(&self) -> &BTreeSet<u16> {
+    pub(crate) fn affected(&self) -> &BTreeSet<u16> {
         &self.operator.affected
     }
 
     /// Describes the next membership change, backup, upgrade or repair that is not finished, if any.
-    pub(super) fn unfinished(&self, world: &World) -> Option<String> {
+    pub(crate) fn unfinished(&self, world: &World) -> Option<String> {
         self.traps
             .unfinished()
             .or_else(|| self.operator.unfinished(world))
@@ -171,7 +168,7 @@ impl Injector {
     }
 
     /// Starts and ends all faults that are due.
-    pub(super) fn act(&mut self, options: &Options, world: &mut World) {
+    pub(crate) fn act(&mut self, options: &Options, world: &mut World) {
         if let Some(rollout) = &mut self.rollout {
             rollout.act(options, world, &mut self.operator);
         }
@@ -208,13 +205,13 @@ impl Injector {
     fn replace_tail(&mut self, options: &Options, world: &mut World, id: FaultId, tail: Tail) {
         let Some(pairs) = self.cuts.get_mut(&id) else { return };
         if !tail.compact_successor(world) {
-            self.schedule(world.now() + options.tick, FaultChange::ReplaceTail(id, tail));
+            self.schedule(world.now() + options.cluster.tick, FaultChange::ReplaceTail(id, tail));
             return;
         }
 
         pairs.retain(|(from, _)| !matches!(from, Party::Node(_)));
         self.block(world);
-        if options.crashes {
+        if options.processes.crashes {
             world.host_mut(tail.leader).volume_mut().crash_at_install();
         }
     }
@@ -244,7 +241,7 @@ impl Injector {
             FaultKind::Partial => self.cut(world, fault.id, with_operators(pairs(world.hosts(), rng), world, rng)),
             FaultKind::Isolation => {
                 self.cut(world, fault.id, with_operators(around_leader(world, rng), world, rng));
-                if options.leaves {
+                if options.operator.leaves {
                     // The next leader replaces this membership.
                     self.operator.enqueue(Fault { id: FaultId { kind: FaultKind::Leave, ..fault.id }, ..fault });
                 }
@@ -270,7 +267,7 @@ impl Injector {
             }
             FaultKind::Jump => {
                 let party = clock_owner(options, world, rng)?;
-                world.jump_clock(party, up_to(options.jump_max, rng));
+                world.jump_clock(party, up_to(options.clocks.jump_max, rng));
             }
             FaultKind::Leap => leaps::inject(world, rng),
             FaultKind::LateCommand => {
@@ -286,7 +283,7 @@ impl Injector {
             }
             FaultKind::Stall => {
                 let party = clock_owner(options, world, rng)?;
-                world.set_clock_back(party, up_to(options.stall_max, rng));
+                world.set_clock_back(party, up_to(options.clocks.stall_max, rng));
             }
             FaultKind::Crash => {
                 let id = victim(world, rng)?;
@@ -330,7 +327,7 @@ impl Injector {
             FaultKind::Setting => {
                 settings::change(options, world, rng)?;
                 // The snapshot must lack the change, which is not committed yet.
-                if options.snapshot_commands {
+                if options.operator.snapshot_commands {
                     ask_for_snapshots(world, rng);
                 }
             }
@@ -362,19 +359,19 @@ impl Injector {
                     self.cut(world, fault.id, others.map(|other| (other, Party::Node(id))).collect());
                 }
             }
-            FaultKind::BitRot => super::damage::flip_bit(world, victim(world, rng)?, rng)?,
+            FaultKind::BitRot => damage::flip_bit(world, victim(world, rng)?, rng)?,
             FaultKind::VoteRot if options.changes_members() && rng.random() => self.operator.enqueue(fault),
             FaultKind::VoteRot => (1..=world.hosts())
                 .filter(|_| rng.random())
                 .for_each(|id| world.host_mut(id).volume_mut().rot_at_vote()),
             FaultKind::LateReplies => {
-                let client = options.plain_clients + rng.random_range(0..options.clients);
+                let client = options.clients.plain + rng.random_range(0..options.clients.with_sessions);
                 self.stragglers.start_replies(world, fault.id, client);
             }
             FaultKind::SlowStep => match STEPS[rng.random_range(0..STEPS.len())] {
                 Some(step) => {
                     // Late entries let the log catch up while a received snapshot is checked.
-                    if step == Step::Seal && options.stragglers {
+                    if step == Step::Seal && options.network.stragglers {
                         let id = victim(world, rng)?;
                         self.stragglers.start(world, fault.id, id, rng);
                     }
@@ -406,7 +403,7 @@ impl Injector {
                 let mut pairs = around_leader_and_clients(world, rng);
                 // This follower stores the tail and pauses. Its socket then has entries of both leaders.
                 let follower = rng.random_range(1..=world.hosts());
-                if options.nodes > 3 && world.leader() != Some(follower) && rng.random() {
+                if options.cluster.nodes > 3 && world.leader() != Some(follower) && rng.random() {
                     pairs.retain(|(from, to)| ![*from, *to].contains(&Party::Node(follower)));
                     let pause_at = world.now() + (fault.lasts / 2).min(TAIL_STORED_WITHIN);
                     self.schedule(pause_at, FaultChange::Pause(fault.id, follower));
@@ -415,7 +412,7 @@ impl Injector {
                 self.wants_burst = world.leader().is_some();
                 let compacts_early = world.is_durable() && options.log_entries_max() <= RETAINED_MAX;
                 if compacts_early && let Some(tail) = Tail::begin(world) {
-                    self.schedule(world.now() + options.tick, FaultChange::ReplaceTail(fault.id, tail));
+                    self.schedule(world.now() + options.cluster.tick, FaultChange::ReplaceTail(fault.id, tail));
                 } else if fault.id.number % 2 == 1 {
                     self.schedule(world.now() + fault.lasts / 2, FaultChange::FreeClients(fault.id));
                 }
@@ -428,10 +425,10 @@ impl Injector {
                     }
                 }
             }
-            FaultKind::Forgery => self.forger.forge(world, options.keys, rng),
+            FaultKind::Forgery => self.forger.forge(world, options.security.keys, rng),
             FaultKind::Replay => world.replay(rng),
             FaultKind::ProtectorClock => self.seals.jump(world, fault.id, rng)?,
-            FaultKind::KeyReload => seal_faults::reload(world, rng)?,
+            FaultKind::KeyReload => seals::reload(world, rng)?,
             FaultKind::Move | FaultKind::NoMulticast | FaultKind::Nat => {
                 let id = victim(world, rng)?;
                 self.paths.start(options, world, fault.id, id, rng);
@@ -493,7 +490,7 @@ impl Injector {
             repair(world, node);
         }
         if id.kind == FaultKind::SlowDisks {
-            world.set_disks(options.disk.unwrap_or_default());
+            world.set_disks(options.disks.speed.unwrap_or_default());
         }
         for node in self.down.remove(&id).unwrap_or_default() {
             world.set_disk_fault(node, None);
@@ -503,14 +500,14 @@ impl Injector {
 
     /// Ends the temporary faults, restarts every node that may return, and begins the run's lasting
     /// fault, if any. The delays of `SlowStep` faults remain.
-    pub(super) fn heal(&mut self, options: &Options, world: &mut World) {
+    pub(crate) fn heal(&mut self, options: &Options, world: &mut World) {
         world.heal();
         world.set_network(NetworkConfig::default());
         world.let_clocks_run();
-        if options.slow_steps {
+        if options.processes.slow_steps {
             world.slow_applications(false);
         }
-        if let Some(disk) = options.disk {
+        if let Some(disk) = options.disks.speed {
             world.set_disks(disk);
         }
         self.operator.heal();
@@ -540,14 +537,14 @@ impl Injector {
                 matches!(fault.kind, FaultKind::DiskFull | FaultKind::DiskFailure | FaultKind::FailedSync)
                     && down.contains(&id)
             });
-            let is_down = (options.disk.is_some() || options.router().is_some()) && world.node(id).is_none();
+            let is_down = (options.disks.is_durable() || options.router().is_some()) && world.node(id).is_none();
             if is_down || is_stopping || has_failed {
                 self.operator.restart(world, id);
             }
         }
         world.end_hangs();
         (0..world.clients().count()).for_each(|client| world.set_nat(client, None));
-        if options.moves {
+        if options.network.moves {
             world.publish_addresses();
         }
         self.stragglers.heal(world);
@@ -583,8 +580,8 @@ impl Injector {
 
 /// Removes the delays of `SlowStep` faults. They outlast the other faults, because most nodes need
 /// a snapshot only after those.
-pub(super) fn end_slow_steps(options: &Options, world: &mut World) {
-    if options.slow_steps {
+pub(crate) fn end_slow_steps(options: &Options, world: &mut World) {
+    if options.processes.slow_steps {
         (1..=world.hosts()).for_each(|id| world.host_mut(id).volume_mut().remove_delays());
         world.end_hangs();
     }
@@ -617,7 +614,7 @@ fn victim(world: &World, rng: &mut SmallRng) -> Option<u16> {
 
 /// Draws the party whose clock a fault changes: usually a node, otherwise a client.
 fn clock_owner(options: &Options, world: &World, rng: &mut SmallRng) -> Option<Party> {
-    let clients = options.clients + options.plain_clients;
+    let clients = options.clients.count();
     if rng.random_bool(0.2) {
         return Some(Party::Client(rng.random_range(0..clients)));
     }
@@ -631,7 +628,7 @@ fn up_to(most: Duration, rng: &mut SmallRng) -> Duration {
 /// Installs the loss rules for the whole fault phase: extra loss at single nodes, loss of snapshot
 /// chunks, and a node that receives nothing from clients.
 fn lasting_rules(options: &Options, world: &mut World) {
-    for (at, &share) in options.receiver_loss.iter().enumerate() {
+    for (at, &share) in options.network.receiver_loss.iter().enumerate() {
         if share > 0.0 {
             let id = at as u16 + 1;
             let mut rng = stream(options.seed, "receiver loss", id.into());
@@ -639,11 +636,11 @@ fn lasting_rules(options: &Options, world: &mut World) {
             world.lose_when(move |flight| flight.to == receiver && rng.random_bool(share));
         }
     }
-    if options.laggards {
+    if options.partitions.laggards {
         let mut rng = stream(options.seed, "chunk loss", 0);
         world.lose_when(move |flight| flight.what == "snapshot_chunk" && rng.random_bool(CHUNK_LOSS));
     }
-    if let Some(deaf) = options.deaf {
+    if let Some(deaf) = options.network.deaf {
         world.lose_when(move |flight| {
             flight.to == Party::Node(deaf) && matches!(flight.from, Party::Client(_) | Party::Gateway)
         });

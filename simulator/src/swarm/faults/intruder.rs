@@ -20,9 +20,9 @@ use r2p2::wire::{ClientKey, Extensions, MessageType, Policy, Session, SessionTer
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-use super::options::Options;
 use crate::World;
 use crate::checkers::Violation;
+use crate::swarm::options::Options;
 use crate::world::request_address;
 
 /// The intruder's key, which no other client has.
@@ -86,7 +86,8 @@ pub(super) fn act(options: &Options, world: &mut World, rng: &mut SmallRng) -> O
                 session = Some(Session { client, seq, first_unacked });
             }
             // A clock that jumps far ahead makes a node forget sessionless requests too early.
-            if write.body.len() > BODY_MAX || session.is_none() && (!options.jump_max.is_zero() || options.has_leaps())
+            if write.body.len() > BODY_MAX
+                || session.is_none() && (!options.clocks.jump_max.is_zero() || options.has_leaps())
             {
                 return None;
             }

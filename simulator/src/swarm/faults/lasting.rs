@@ -8,9 +8,8 @@ use hovercraft_core::Mode;
 use r2p2::server::Via;
 use rand::seq::SliceRandom;
 
-use super::fault_kinds::LastingFault;
-use super::options::Options;
 use crate::streams::stream;
+use crate::swarm::options::{LastingFault, Options};
 use crate::world::DiskConfig;
 use crate::{Party, World};
 
@@ -21,10 +20,10 @@ const SLOW: DiskConfig = DiskConfig { latency: Duration::from_millis(200), jitte
 /// others. There are none if the group cannot afford the fault.
 pub(super) fn begin(options: &Options, world: &mut World) -> BTreeSet<u16> {
     // During a membership change it is not known which nodes the group can afford to lose.
-    let Some(kind) = options.lasting.filter(|_| !options.changes_members()) else { return BTreeSet::new() };
+    let Some(kind) = options.schedule.lasting.filter(|_| !options.changes_members()) else { return BTreeSet::new() };
     // In mode `raft` only the leader takes requests, and no other node notices that it is deaf. A
     // router cannot know that a worker is.
-    if options.mode == Mode::Unreplicated || options.mode == Mode::Raft && kind == LastingFault::Deaf {
+    if options.cluster.mode == Mode::Unreplicated || options.cluster.mode == Mode::Raft && kind == LastingFault::Deaf {
         return BTreeSet::new();
     }
     let mut nodes = world.running();
@@ -34,7 +33,7 @@ pub(super) fn begin(options: &Options, world: &mut World) -> BTreeSet<u16> {
     }
     let &[one, other, ..] = &nodes[..] else { return BTreeSet::new() };
     // The members are those of the start. Without `one`, a majority must be connected.
-    if (nodes.len() - 1) * 2 <= usize::from(options.nodes) {
+    if (nodes.len() - 1) * 2 <= usize::from(options.cluster.nodes) {
         return BTreeSet::new();
     }
     match kind {
@@ -51,9 +50,9 @@ pub(super) fn begin(options: &Options, world: &mut World) -> BTreeSet<u16> {
                 flight.to == Party::Node(one) && matches!(flight.from, Party::Client(_) | Party::Gateway)
             });
         }
-        LastingFault::SlowDisk if options.disk.is_some() => world.host_mut(one).volume_mut().set_speed(SLOW),
+        LastingFault::SlowDisk if options.disks.is_durable() => world.host_mut(one).volume_mut().set_speed(SLOW),
         LastingFault::SlowDisk => return BTreeSet::new(),
-        LastingFault::NoMulticast if options.unicast => return BTreeSet::new(),
+        LastingFault::NoMulticast if options.network.unicast => return BTreeSet::new(),
         LastingFault::NoMulticast => {
             world.lose_when(|flight| flight.via == Via::Group && matches!(flight.from, Party::Node(_)));
         }

@@ -10,8 +10,8 @@ use rand::Rng;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 
-use super::recovery::HEAL_BOUND;
 use crate::World;
+use crate::swarm::timing::HEAL_BOUND;
 
 /// A leap that does not aim at a timer takes this long, doubled up to `DOUBLINGS` times: about 6 days.
 const SHORTEST: Duration = Duration::from_secs(60);
@@ -43,7 +43,7 @@ pub(super) fn inject(world: &mut World, rng: &mut SmallRng) {
 }
 
 /// Ends a run by leaping past the timers that are still pending.
-pub(super) fn fire_remaining_timers(world: &mut World) {
+pub(crate) fn fire_remaining_timers(world: &mut World) {
     for leap in 0..FINAL_LEAPS {
         // The earliest timer gets a leap of its own, so that it may fire while its session lives.
         let timers = pending_timers(world);

@@ -6,10 +6,10 @@ use std::time::Duration;
 use r2p2::Instant;
 use r2p2::client::{Kind, Outcome};
 
-use super::options::Options;
 use crate::checkers::Violation;
 use crate::registers::{Request, decode_reply};
 use crate::streams::scramble;
+use crate::swarm::options::Options;
 use crate::{Registers, World, WorldConfig};
 
 /// Interval between two writes of the neighbour cluster's client. Each write must be answered
@@ -21,7 +21,7 @@ const STEP: u64 = 1_000;
 
 /// A second cluster, with three nodes and no faults, on the same multicast addresses as the cluster
 /// under test. Its client increments a register.
-pub(super) struct Neighbour {
+pub(crate) struct Neighbour {
     world: World,
     /// How long this cluster had already run when the cluster under test started.
     ahead: Duration,
@@ -31,13 +31,13 @@ pub(super) struct Neighbour {
 
 impl Neighbour {
     /// Starts the neighbour cluster. `None` if the run has none.
-    pub(super) fn start(options: &Options) -> Option<Self> {
-        if !options.neighbour || !options.names_cluster() {
+    pub(crate) fn start(options: &Options) -> Option<Self> {
+        if !options.cluster.neighbour || !options.names_cluster() {
             return None;
         }
         let mut config = WorldConfig::new(scramble(options.seed), 3);
         (config.collect, config.client.needs_cluster, config.node.sessionless_clients) = (true, true, false);
-        config.seals = options.seals;
+        config.seals = options.security.seals;
         let mut world = World::new(config, Registers::default);
         world.elect();
         world.run_for(WRITE_EVERY);
@@ -46,7 +46,7 @@ impl Neighbour {
 
     /// Runs this cluster up to the current time of the cluster under test, `other`, and exchanges
     /// datagrams with it.
-    pub(super) fn act(&mut self, other: &mut World) {
+    pub(crate) fn act(&mut self, other: &mut World) {
         other.pass_to(&mut self.world);
         while self.world.step(other.now() + self.ahead) {}
         self.world.pass_to(other);

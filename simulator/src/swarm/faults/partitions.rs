@@ -4,8 +4,8 @@ use rand::Rng;
 use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
 
-use super::options::Options;
-use super::terminal::TERMINALS;
+use crate::swarm::options::Options;
+use crate::swarm::terminal::TERMINALS;
 use crate::{Party, World};
 
 /// Draws two sides of a partition that cannot reach each other, or only in one direction. Some
@@ -15,7 +15,7 @@ pub(super) fn sides(options: &Options, hosts: u16, rng: &mut SmallRng, both_ways
     nodes.shuffle(rng);
     let (one, other) = nodes.split_at(rng.random_range(0..nodes.len()));
     let mut sides: [Vec<Party>; 2] = [one, other].map(|side| side.iter().map(|id| Party::Node(*id)).collect());
-    for client in 0..options.clients + options.plain_clients {
+    for client in 0..options.clients.count() {
         if let Some(side) = sides.get_mut(rng.random_range(0..3)) {
             side.push(Party::Client(client));
         }

@@ -6,8 +6,7 @@ use r2p2::server::Via;
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-use super::fault_kinds::{FaultId, FaultKind};
-use super::options::Options;
+use crate::swarm::options::{FaultId, FaultKind, Options};
 use crate::world::Nat;
 use crate::{Party, World};
 
@@ -26,10 +25,10 @@ impl PathFaults {
             FaultKind::Move => world.move_host(victim),
             FaultKind::Nat => {
                 // Clients without a session come first. They cannot retransmit.
-                let client = options.plain_clients + rng.random_range(0..options.clients);
+                let client = options.clients.plain + rng.random_range(0..options.clients.with_sessions);
                 // Replies to requests through a gateway do not pass a symmetric NAT (protocol.md
                 // §7.16).
-                let strictest = if options.gateway.is_some() { Nat::Cone } else { Nat::Symmetric };
+                let strictest = if options.frontend.gateway.is_some() { Nat::Cone } else { Nat::Symmetric };
                 world.set_nat(client, [None, Some(Nat::Cone), Some(strictest)][rng.random_range(0..3)]);
             }
             FaultKind::NoMulticast => {

@@ -7,7 +7,7 @@ use rand::Rng;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 
-use super::fault_kinds::FaultId;
+use crate::swarm::options::FaultId;
 use crate::{Party, World};
 
 /// Maximum jumps of a clock, in seconds. Packet protectors tolerate 1 s, renew a salt after 30 s,

@@ -8,9 +8,9 @@ use std::collections::BTreeSet;
 
 use hovercraft_core::applier::Applier;
 
-use super::options::Options;
 use crate::World;
-use crate::check::observed::Observed;
+use crate::swarm::options::Options;
+use crate::swarm::service::observed::Observed;
 
 /// The faults of the service in one run.
 #[derive(Debug, Default)]

@@ -16,8 +16,8 @@ use hovercraft_core::message::Message;
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-use super::fault_kinds::FaultId;
 use crate::flight::message;
+use crate::swarm::options::FaultId;
 use crate::world::{aggregator_address, client_address};
 use crate::{Party, World};
 

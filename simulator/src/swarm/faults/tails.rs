@@ -6,8 +6,8 @@
 
 use hovercraft_core::LogIndex;
 
-use super::settings;
 use crate::World;
+use crate::swarm::operators::settings;
 
 /// The uncommitted entries of a leader that is cut off.
 #[derive(Clone, Copy, Debug)]

@@ -9,7 +9,8 @@ use r2p2::Instant;
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-use super::operator::Operator;
+use crate::swarm::operators::membership::Operator;
+use crate::swarm::options::RETAINED_MAX;
 use crate::world::DiskTrap;
 use crate::{Party, World};
 
@@ -19,9 +20,6 @@ const CHANGES_MAX: u32 = 60;
 /// Time after the end of the other faults during which nodes still crash when they install a
 /// snapshot. Most nodes that have fallen behind receive their snapshot only then.
 const INSTALLS_WITHIN: Duration = Duration::from_millis(300);
-/// Maximum number of applied entries kept in memory, in runs that make followers fall behind. A
-/// follower needs a snapshot only for entries that have left the leader's memory.
-pub(super) const RETAINED_MAX: usize = 3;
 
 /// The faults of a run that crash a node at a specific change of its files.
 #[derive(Debug, Default)]

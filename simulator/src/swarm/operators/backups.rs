@@ -11,16 +11,16 @@ use rand::Rng;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 
-use super::terminal::{Purpose, Terminal, UNLIMITED};
 use crate::World;
 use crate::checkers::Violation;
+use crate::swarm::terminal::{Purpose, Terminal, UNLIMITED};
 
 /// Share of the backups that are taken from an explicitly named node instead of the leader.
 const FROM_ANY_NODE: f64 = 0.2;
 
 /// The scheduled backups of a run.
 #[derive(Debug)]
-pub(super) struct Backups {
+pub(crate) struct Backups {
     terminal: Terminal<Result<(Copied, MemorySnapshotStore), BackupError>>,
     /// Index of the last entry that the running backup must contain.
     promised: LogIndex,
@@ -34,7 +34,7 @@ impl Default for Backups {
 
 impl Backups {
     /// Begins a backup, unless one runs.
-    pub(super) fn begin(&mut self, world: &mut World, rng: &mut SmallRng) {
+    pub(crate) fn begin(&mut self, world: &mut World, rng: &mut SmallRng) {
         if !self.terminal.is_busy() {
             let from = world.running().choose(rng).copied().filter(|_| rng.random_bool(FROM_ANY_NODE));
             self.start(world, from);
@@ -51,17 +51,17 @@ impl Backups {
     }
 
     /// Aborts the running backup.
-    pub(super) fn interrupt(&mut self, world: &mut World) {
+    pub(crate) fn interrupt(&mut self, world: &mut World) {
         self.terminal.interrupt(world);
     }
 
     /// Describes the backup that is not finished, if any.
-    pub(super) fn unfinished(&self) -> Option<String> {
+    pub(crate) fn unfinished(&self) -> Option<String> {
         self.terminal.is_busy().then(|| "a backup is not finished".to_owned())
     }
 
     /// Polls the running backup, and checks it when it is complete.
-    pub(super) fn act(&mut self, world: &mut World) {
+    pub(crate) fn act(&mut self, world: &mut World) {
         let what = match self.terminal.poll(world) {
             None => return,
             Some(Ok((Copied { info, from, .. }, _))) if info.index < self.promised => format!(

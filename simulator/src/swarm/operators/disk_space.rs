@@ -11,7 +11,7 @@ use hovercraft_core::storage::StorageError;
 use hovercraft_core::{MemberId, Node};
 use r2p2::Instant;
 
-use super::operator::Operator;
+use super::membership::Operator;
 use crate::{Party, World};
 
 /// Interval at which nodes that have exited for lack of space are started again.
@@ -19,12 +19,12 @@ const RESTART_EVERY: Duration = Duration::from_millis(100);
 
 /// Restarts nodes that have exited for lack of space, as systemd would.
 #[derive(Debug, Default)]
-pub(super) struct Supervisor {
+pub(crate) struct Supervisor {
     restart_at: Instant,
 }
 
 impl Supervisor {
-    pub(super) fn act(&mut self, world: &mut World, operator: &Operator) {
+    pub(crate) fn act(&mut self, world: &mut World, operator: &Operator) {
         if !world.config().storage.is_small || world.now() < self.restart_at {
             return;
         }
@@ -39,7 +39,7 @@ impl Supervisor {
 }
 
 /// Frees space on the nodes that report a shortage, unless they are expected to do without.
-pub(super) fn apply_remedy(world: &mut World, affected: &BTreeSet<u16>, are_clients_served: bool) {
+pub(crate) fn apply_remedy(world: &mut World, affected: &BTreeSet<u16>, are_clients_served: bool) {
     for id in 1..=world.hosts() {
         let is_asking = world.host(id).volume().is_squeezed() && (has_exited(world, id) || reports_shortage(world, id));
         if is_asking && (are_clients_served || !is_progress_promised(world, affected)) {
@@ -50,7 +50,7 @@ pub(super) fn apply_remedy(world: &mut World, affected: &BTreeSet<u16>, are_clie
 }
 
 /// Describes a node that is still down for lack of space.
-pub(super) fn unfinished(world: &World, operator: &Operator) -> Option<String> {
+pub(crate) fn unfinished(world: &World, operator: &Operator) -> Option<String> {
     let id = (1..=world.hosts()).find(|id| has_exited(world, *id) && operator.may_restart(world, *id))?;
     Some(format!("n{id} has exited for lack of disk space"))
 }

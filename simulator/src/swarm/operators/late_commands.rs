@@ -36,7 +36,7 @@ impl LateCommands {
     }
 
     /// Withholds a random command to `node`.
-    pub(super) fn withhold_any(&mut self, world: &World, node: u16, rng: &mut SmallRng) {
+    pub(crate) fn withhold_any(&mut self, world: &World, node: u16, rng: &mut SmallRng) {
         let other = rng.random_range(1..=world.hosts()).into();
         let command = match rng.random_range(0..6) {
             0 => AdminCommand::Remove(other),
@@ -74,7 +74,7 @@ impl Withheld {
 
 /// Sends `recover` to node `id` if that knows a leader. The precondition is current, so only the
 /// leader is a reason to refuse.
-pub(super) fn recover_beside_leader(world: &mut World, id: u16) {
+pub(crate) fn recover_beside_leader(world: &mut World, id: u16) {
     let Some(node) = world.node(id) else { return };
     if node.consensus().leader().is_some() && !world.host(id).is_paused() {
         let seen = node.members_report().precondition();
@@ -84,7 +84,7 @@ pub(super) fn recover_beside_leader(world: &mut World, id: u16) {
 
 /// Sends the leader a request to join from a process on host `id`, which predates the last
 /// incarnation of that node. That incarnation may be a member, or may have been removed since.
-pub(super) fn join_late(world: &mut World, id: u16) -> Option<()> {
+pub(crate) fn join_late(world: &mut World, id: u16) -> Option<()> {
     let leader = world.leader()?;
     let node = world.node(leader)?;
     let membership = node.consensus().membership();

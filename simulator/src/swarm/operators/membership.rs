@@ -21,14 +21,11 @@ use r2p2::{Address, Instant};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use super::fault_kinds::FaultKind;
-use super::faults::Fault;
-use super::options::{Options, REPLACEABLE_MIN};
-use super::recipes::Recipe;
-use super::rollout::is_outdated;
-use super::terminal::{BRIEFLY, Purpose, Terminal, UNLIMITED};
+use super::recipes::{Agrees, Next, Recipe, Restart};
 use crate::World;
 use crate::checkers::Violation;
+use crate::swarm::options::{Fault, FaultKind, Options, REPLACEABLE_MIN};
+use crate::swarm::terminal::{BRIEFLY, Purpose, Terminal, UNLIMITED};
 use crate::world::{DataCopy, Launch, Unmounted};
 
 /// Interval between two steps of the operator. The end of a command triggers the next step at once.
@@ -47,10 +44,6 @@ const ANNOUNCED: f64 = 0.5;
 
 /// Share of the replacements that are planned. In the others the machine fails.
 const PLANNED: f64 = 0.4;
-
-/// The result of an operator's command. `Ok(true)` means that the operator may continue with its
-/// task.
-type Agrees = Result<bool, OperatorError>;
 
 /// An operator that does its tasks in order.
 #[derive(Debug)]
@@ -87,7 +80,7 @@ pub struct Operator {
     replaces_all: bool,
     /// Nodes with a fault that never ends. The leader may be unable to replace their uncommitted
     /// entries.
-    pub(super) affected: BTreeSet<u16>,
+    pub(crate) affected: BTreeSet<u16>,
 }
 
 /// The operator's current task.
@@ -141,21 +134,18 @@ impl Default for Operator {
 }
 
 impl Operator {
-    pub(super) fn new(options: &Options) -> Self {
+    pub(crate) fn new(options: &Options) -> Self {
         let upgrades = options.upgrades();
-        let launch = Launch { crashes: options.launch_crashes, ..Launch::default() };
+        let launch = Launch { crashes: options.processes.launch_crashes, ..Launch::default() };
         // Without `--join`, a node does not replace a successor that has had another address.
-        let returns_volumes = options.disk.is_some() && !upgrades && !options.moves;
-        Self { upgrades, launch, returns_volumes, replaces_all: upgrades && options.disk.is_none(), ..Self::default() }
-    }
-
-    pub(super) fn terminal(&mut self) -> &mut Terminal<Agrees> {
-        &mut self.terminal
-    }
-
-    /// Returns the number of machines that have failed for good so far.
-    pub(super) fn deaths(&self) -> usize {
-        self.deaths
+        let returns_volumes = options.disks.is_durable() && !upgrades && !options.network.moves;
+        Self {
+            upgrades,
+            launch,
+            returns_volumes,
+            replaces_all: upgrades && !options.disks.is_durable(),
+            ..Self::default()
+        }
     }
 
     /// Queues a task for the operator. `PowerLoss` and `VoteRot` go to the front of the queue,
@@ -168,7 +158,7 @@ impl Operator {
     }
 
     /// Records that a node never returns.
-    pub(super) fn mark_dead(&mut self, id: u16) {
+    pub(crate) fn mark_dead(&mut self, id: u16) {
         self.dead.insert(id);
         self.deaths += 1;
     }
@@ -232,7 +222,7 @@ impl Operator {
     }
 
     /// Ends the fault phase. The operator finishes its current task and starts no other.
-    pub(super) fn heal(&mut self) {
+    pub(crate) fn heal(&mut self) {
         self.healed = true;
         self.waiting.clear();
         self.recipe.iter_mut().for_each(Recipe::shorten);
@@ -253,7 +243,7 @@ impl Operator {
     }
 
     /// Returns whether the group certainly keeps a majority if this node never returns.
-    pub(super) fn can_spare(&self, world: &World, id: u16) -> bool {
+    pub(crate) fn can_spare(&self, world: &World, id: u16) -> bool {
         let Some(members) = self.settled(world) else { return false };
         self.can_lose(world, members, Some(id))
             && clients_find(world, members, |other| {
@@ -345,12 +335,26 @@ impl Operator {
     /// still have to join.
     fn follow_recipe(&mut self, world: &mut World, agrees: Option<bool>) -> Option<Task> {
         let mut recipe = self.recipe.take()?;
-        if recipe.act(world, self, agrees) {
-            self.recipe = Some(recipe);
-            return Some(Task::Follows);
+        match recipe.act(world, &mut self.terminal, self.deaths, agrees) {
+            Next::Continue => {}
+            Next::Restart(id) => self.restart_for(&mut recipe, world, id),
+            Next::End => {
+                self.terminal.interrupt(world);
+                return self.joining.map(|_| Task::Admits);
+            }
         }
-        self.terminal.interrupt(world);
-        self.joining.map(|_| Task::Admits)
+        self.recipe = Some(recipe);
+        Some(Task::Follows)
+    }
+
+    /// Ends the process of a node, starts another one, and lets `recipe` wait for it.
+    fn restart_for(&mut self, recipe: &mut Recipe, world: &mut World, id: u16) {
+        match recipe.check_stop(world, id, |world, member| self.is_alive(world, member)) {
+            Some(Restart::WithData) => self.restart(world, id),
+            Some(Restart::Empty { promote, speed }) => self.start_empty(world, id, promote, speed),
+            None => return,
+        }
+        recipe.wait(world, &mut self.terminal, Some(id));
     }
 
     /// Begins a multi-step procedure (`Recipe`), unless an earlier command may still change the
@@ -395,9 +399,12 @@ impl Operator {
                 let kills = rng.random_bool(0.5);
                 self.can_remove(world, &members, anybody).then(|| self.removes(world, anybody, kills))
             }
-            FaultKind::Restart => self.follows(Recipe::rolling_restart(world, &members, self, rng)),
+            FaultKind::Restart => {
+                let is_alive = |member| self.is_alive(world, member);
+                self.follows(Recipe::rolling_restart(world, &members, is_alive, self.deaths, rng))
+            }
             FaultKind::Replace if !self.upgrades && !self.dead.contains(&anybody) && rng.random_bool(PLANNED) => {
-                self.follows(Recipe::replacement(anybody, self, rng))
+                self.follows(Recipe::replacement(anybody, self.deaths, rng))
             }
             FaultKind::Replace => {
                 if self.dead.contains(&anybody) || !self.can_lose(world, &members, Some(anybody)) {
@@ -482,7 +489,7 @@ impl Operator {
 
     /// Kills node `id`, empties its disk, and starts it again. The node asks the group to admit it;
     /// see [`Launch::speed`].
-    pub(super) fn start_empty(&mut self, world: &mut World, id: u16, promote: bool, speed: u32) {
+    fn start_empty(&mut self, world: &mut World, id: u16, promote: bool, speed: u32) {
         world.kill(id);
         world.replace_disk(id);
         world.start_with(id, Launch { join: true, learner: !promote, speed, ..self.launch });
@@ -526,7 +533,7 @@ impl Operator {
     }
 
     /// Returns whether this member runs or will run again.
-    pub(super) fn is_alive(&self, world: &World, member: MemberId) -> bool {
+    fn is_alive(&self, world: &World, member: MemberId) -> bool {
         let id = member.node().0;
         let is_doomed = self.replaces_all && is_outdated(world, id);
         world.host(id).member() == Some(member)
@@ -610,4 +617,11 @@ fn clients_find(world: &World, members: &Membership, lives: impl Fn(u16) -> bool
         Receivers::Multicast(_) if !client.core().config().needs_cluster || client.core().cluster() != 0 => true,
         _ => client.nodes().iter().any(|(id, at)| lives(id.0) && stays(at)),
     })
+}
+
+/// Returns whether a host has the old program although some log has the new version. Its process
+/// is about to stop.
+pub(super) fn is_outdated(world: &World, id: u16) -> bool {
+    let version = world.programs()[world.host(id).program()].versions().version();
+    (1..=world.hosts()).filter_map(|other| world.node(other)).any(|node| node.service_version() > version)
 }

@@ -7,9 +7,9 @@ use r2p2::Instant;
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-use super::options::Options;
 use crate::World;
 use crate::streams::stream;
+use crate::swarm::options::Options;
 
 /// Share of the suitable runs with tables that have this operator.
 const SHARE: f64 = 0.5;
@@ -24,12 +24,12 @@ impl QuotaOperator {
     pub(crate) fn start(options: &Options) -> Option<Self> {
         let mut rng = stream(options.seed, "quota", 0);
         // A sessionless client is not told of a refusal, which would look like a lost request.
-        let is_checkable = options.mode != Mode::Unreplicated && options.without_sessions() == 0;
-        let is_present = options.tables.is_some() && is_checkable && rng.random_bool(SHARE);
+        let is_checkable = options.cluster.mode != Mode::Unreplicated && options.without_sessions() == 0;
+        let is_present = options.service.tables.is_some() && is_checkable && rng.random_bool(SHARE);
         is_present.then_some(Self { rng, next: Instant::ZERO })
     }
 
-    pub(super) fn act(&mut self, world: &mut World) {
+    pub(crate) fn act(&mut self, world: &mut World) {
         if world.now() < self.next {
             return;
         }

@@ -19,16 +19,15 @@ use std::time::Duration;
 
 use hovercraft_core::membership::MemberRole;
 use hovercraft_core::operator::OperatorError;
-use hovercraft_core::{Membership, NodeId};
+use hovercraft_core::{MemberId, Membership, NodeId};
 use r2p2::Instant;
 use rand::Rng;
 use rand::rngs::SmallRng;
 use rand::seq::{IndexedRandom, SliceRandom};
 
-use super::operator::Operator;
-use super::terminal::{BRIEFLY, UNLIMITED};
 use crate::World;
 use crate::checkers::Violation;
+use crate::swarm::terminal::{BRIEFLY, Terminal, UNLIMITED};
 
 /// Maximum time for which a stopping leader waits for its successor.
 const RESIGNS_FOR: Duration = Duration::from_millis(20);
@@ -39,6 +38,10 @@ const JOIN_SPEEDS: [u32; 4] = [10, 10, 2, 1];
 
 /// Role of a member that never gets a vote.
 const PERMANENT_LEARNER: MemberRole = MemberRole::Learner { promote: false };
+
+/// The result of an operator's command. `Ok(true)` means that the operator may continue with its
+/// task.
+pub(super) type Agrees = Result<bool, OperatorError>;
 
 /// A multi-step operator procedure in progress: a rolling restart, or the replacement of a machine.
 #[derive(Debug)]
@@ -75,16 +78,34 @@ enum Step {
     },
 }
 
+/// What the operator does after a step of a [`Recipe`].
+pub(super) enum Next {
+    Continue,
+    /// Restarts this node as [`Recipe::check_stop`] says, and then calls [`Recipe::wait`].
+    Restart(u16),
+    End,
+}
+
+/// How a stopped node starts again.
+pub(super) enum Restart {
+    WithData,
+    /// The node joins with an empty disk. `speed` is one of [`JOIN_SPEEDS`].
+    Empty {
+        promote: bool,
+        speed: u32,
+    },
+}
+
 impl Recipe {
     /// Prepares the replacement of the machine of one member.
-    pub(super) fn replacement(id: u16, operator: &Operator, rng: &mut SmallRng) -> Self {
+    pub(super) fn replacement(id: u16, deaths: usize, rng: &mut SmallRng) -> Self {
         Self {
             nodes: [id].into(),
             step: Step::Begins,
             loses_data: true,
             names_nodes: true,
             join_speed: *JOIN_SPEEDS.choose(rng).expect("the list is not empty"),
-            deaths: operator.deaths(),
+            deaths,
         }
     }
 
@@ -92,16 +113,17 @@ impl Recipe {
     pub(super) fn rolling_restart(
         world: &World,
         members: &Membership,
-        operator: &Operator,
+        is_alive: impl Fn(MemberId) -> bool,
+        deaths: usize,
         rng: &mut SmallRng,
     ) -> Self {
-        let alive = members.members.keys().filter(|member| operator.is_alive(world, **member));
+        let alive = members.members.keys().filter(|member| is_alive(**member));
         let mut nodes: Vec<u16> = alive.map(|member| member.node().0).collect();
         nodes.shuffle(rng);
         let is_whole = nodes.len() == members.members.len() && members.awaited.is_empty();
         let names_nodes = !is_whole || members.voters().count() < 3 || rng.random_bool(0.3);
         let loses_data = !world.is_durable();
-        Self { nodes: nodes.into(), loses_data, names_nodes, ..Self::replacement(0, operator, rng) }
+        Self { nodes: nodes.into(), loses_data, names_nodes, ..Self::replacement(0, deaths, rng) }
     }
 
     /// Makes the procedure end after at most two more nodes. With two, it still tests a stop that
@@ -110,35 +132,42 @@ impl Recipe {
         self.nodes.truncate(2);
     }
 
-    /// Takes the next step if it is due. `agrees` says whether a command that has just ended
-    /// permits that step; `None` if no command has ended. Returns whether the procedure continues.
-    pub(super) fn act(&mut self, world: &mut World, operator: &mut Operator, agrees: Option<bool>) -> bool {
-        if operator.deaths() > self.deaths {
-            return false;
+    /// Takes the next step if it is due. `deaths` is the number of machines that have failed for
+    /// good. `agrees` says whether a command that has just ended permits that step; `None` if no
+    /// command has ended.
+    pub(super) fn act(
+        &mut self,
+        world: &mut World,
+        terminal: &mut Terminal<Agrees>,
+        deaths: usize,
+        agrees: Option<bool>,
+    ) -> Next {
+        if deaths > self.deaths {
+            return Next::End;
         }
         match (self.step, agrees) {
-            (Step::Begins, _) if self.names_nodes => return self.take_next(world, operator),
-            (Step::Begins, _) => self.wait(world, operator, None),
+            (Step::Begins, _) if self.names_nodes => return self.take_next(world, terminal),
+            (Step::Begins, _) => self.wait(world, terminal, None),
             (Step::Stops { id, until }, _) if world.leader() != Some(id) || world.now() >= until => {
-                self.restart(world, operator, id);
+                return Next::Restart(id);
             }
             (Step::Stops { .. }, _) | (_, None) => {}
-            (_, Some(false)) => return false,
+            (_, Some(false)) => return Next::End,
             (Step::Asks { id }, Some(true)) => self.stop(world, id),
             (Step::Waits { started }, Some(true)) => {
                 self.check_ready(world, started);
-                return self.take_next(world, operator);
+                return self.take_next(world, terminal);
             }
         }
-        true
+        Next::Continue
     }
 
-    /// Begins the procedure for the next node. Returns false if no node is left.
-    fn take_next(&mut self, world: &mut World, operator: &mut Operator) -> bool {
-        let Some(id) = self.nodes.pop_front() else { return false };
+    /// Begins the procedure for the next node, if one is left.
+    fn take_next(&mut self, world: &mut World, terminal: &mut Terminal<Agrees>) -> Next {
+        let Some(id) = self.nodes.pop_front() else { return Next::End };
         if self.names_nodes {
             self.step = Step::Asks { id };
-            operator.terminal().start(world, "can-stop", Some(id), async move |operator| {
+            terminal.start(world, "can-stop", Some(id), async move |operator| {
                 // A cluster that never replies must not pass for one that objects.
                 operator.overview(UNLIMITED).await?;
                 match operator.can_stop(NodeId(id), 2 * BRIEFLY).await {
@@ -151,7 +180,7 @@ impl Recipe {
         } else {
             self.stop(world, id);
         }
-        true
+        Next::Continue
     }
 
     fn stop(&mut self, world: &mut World, id: u16) {
@@ -161,28 +190,35 @@ impl Recipe {
         self.step = Step::Stops { id, until: world.now() + RESIGNS_FOR };
     }
 
-    /// Ends the process of a node, starts another one, and begins to wait for it.
-    fn restart(&mut self, world: &mut World, operator: &mut Operator, id: u16) {
+    /// Checks that a quorum is left when node `id` stops, and returns how it starts again. Otherwise
+    /// reports a violation, and returns `None`.
+    pub(super) fn check_stop(
+        &self,
+        world: &mut World,
+        id: u16,
+        is_alive: impl Fn(&World, MemberId) -> bool,
+    ) -> Option<Restart> {
         let members = world.newest_membership().clone();
-        if !members.is_quorum(|member| member.node().0 != id && operator.is_alive(world, member)) {
+        if !members.is_quorum(|member| member.node().0 != id && is_alive(world, member)) {
             let command = if self.names_nodes { "can-stop" } else { "wait" };
             let what = format!("`cluster {command}` lets n{id} stop, but no quorum of {:?} is left", members.members);
-            return world.report(Violation::RecipeFails { what });
+            world.report(Violation::RecipeFails { what });
+            return None;
         }
         world.count("nodes_stopped_by_recipes");
         if self.loses_data {
             let promote = members.of_node(NodeId(id)).is_none_or(|(_, member)| member.role != PERMANENT_LEARNER);
-            operator.start_empty(world, id, promote, self.join_speed);
+            Some(Restart::Empty { promote, speed: self.join_speed })
         } else {
-            operator.restart(world, id);
+            Some(Restart::WithData)
         }
-        self.wait(world, operator, Some(id));
     }
 
-    fn wait(&mut self, world: &mut World, operator: &mut Operator, started: Option<u16>) {
+    /// Runs `cluster wait`. `started` is the node that the operator has just started, if any.
+    pub(super) fn wait(&mut self, world: &mut World, terminal: &mut Terminal<Agrees>, started: Option<u16>) {
         self.step = Step::Waits { started };
         let node = started.filter(|_| self.names_nodes);
-        operator.terminal().start(world, "wait", node, async move |operator| {
+        terminal.start(world, "wait", node, async move |operator| {
             operator.wait_ready(node.map(NodeId), UNLIMITED).await.map(|_| true)
         });
     }

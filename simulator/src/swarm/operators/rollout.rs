@@ -15,14 +15,13 @@ use rand::Rng;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 
-use super::faults::wait;
-use super::operator::Operator;
-use super::options::Options;
-use super::recovery::LOOK_EVERY;
-use super::terminal::{BRIEFLY, Purpose, Terminal};
+use super::membership::{Operator, is_outdated};
 use crate::World;
 use crate::checkers::Violation;
 use crate::streams::stream;
+use crate::swarm::options::{Options, wait};
+use crate::swarm::terminal::{BRIEFLY, Purpose, Terminal};
+use crate::swarm::timing::LOOK_EVERY;
 
 /// Index of the old program in the list of programs of a world with an upgrade.
 pub(super) const OLD: usize = 0;
@@ -41,7 +40,7 @@ const RELEASES: f64 = 0.4;
 
 /// The state of a rolling upgrade.
 #[derive(Debug)]
-pub(super) struct Rollout {
+pub(crate) struct Rollout {
     rng: SmallRng,
     /// Mean time between two steps during the faults.
     pace: Duration,
@@ -69,13 +68,13 @@ pub(super) struct Rollout {
 
 impl Rollout {
     /// Prepares the upgrade, if the run has one.
-    pub(super) fn new(options: &Options, world: &World) -> Option<Self> {
+    pub(crate) fn new(options: &Options, world: &World) -> Option<Self> {
         if !options.upgrades() {
             return None;
         }
         let [old, new] = [OLD, NEW].map(|number| world.programs()[number].versions().version());
         // Without steps back, the version changes after a third of the faults.
-        let pace = options.fault_time / (3 * u32::from(options.nodes + 1));
+        let pace = options.schedule.fault_time / (3 * u32::from(options.cluster.nodes + 1));
         let mut rng = stream(options.seed, "rollout", 0);
         Some(Self {
             step_at: world.now() + pace + wait(&mut rng, pace),
@@ -83,23 +82,23 @@ impl Rollout {
             pace,
             raised: (new > old).then_some(new),
             is_proposed: false,
-            holds: options.holds,
+            holds: options.upgrade.holds,
             ready: Vec::new(),
             left_out: Vec::new(),
             gone_back: None,
-            goes_back: options.downgrades,
+            goes_back: options.upgrade.downgrades,
             is_healed: false,
             terminal: Terminal::new(Purpose::Upgrade),
         })
     }
 
     /// Ends the fault phase. The remaining nodes get the new program without delay.
-    pub(super) fn heal(&mut self, world: &World) {
+    pub(crate) fn heal(&mut self, world: &World) {
         (self.is_healed, self.holds, self.step_at) = (true, false, world.now());
     }
 
     /// Describes the part of the upgrade that is not finished, if any.
-    pub(super) fn unfinished(&self, world: &World) -> Option<String> {
+    pub(crate) fn unfinished(&self, world: &World) -> Option<String> {
         if self.terminal.is_busy() {
             return Some("a hold or a release is not finished".to_owned());
         }
@@ -113,7 +112,7 @@ impl Rollout {
     }
 
     /// Repairs nodes that refuse to run, and takes the next step if it is due.
-    pub(super) fn act(&mut self, options: &Options, world: &mut World, operator: &mut Operator) {
+    pub(crate) fn act(&mut self, options: &Options, world: &mut World, operator: &mut Operator) {
         self.observe(world);
         self.terminal.poll(world);
         self.gone_back = self.gone_back.filter(|id| world.host(*id).program() == NEW);
@@ -132,7 +131,7 @@ impl Rollout {
             self.step_at = world.now() + if self.is_healed { LOOK_EVERY } else { wait(&mut self.rng, self.pace) };
             self.step(options, world, operator);
             // A new process asks the name server, which knows all moves once the faults have ended.
-            if self.is_healed && options.moves {
+            if self.is_healed && options.network.moves {
                 world.publish_addresses();
             }
         }
@@ -195,7 +194,7 @@ impl Rollout {
                 // The group may be unable to lose a node until a dead member is replaced.
                 self.upgrade_one(options, world, operator, &waiting);
             }
-        } else if options.upgrade_at_once && options.disk.is_some() && self.rng.random_bool(AT_ONCE) {
+        } else if options.upgrade.at_once && options.disks.is_durable() && self.rng.random_bool(AT_ONCE) {
             let running = members.into_iter().filter(|id| world.node(*id).is_some());
             let all: Vec<u16> = running.filter(|id| operator.may_restart(world, *id)).collect();
             // Restarts that upgrade no node would repeat for ever, and keep the others from
@@ -243,7 +242,7 @@ impl Rollout {
 /// Installs a program on a host, and restarts or replaces its node if the group can afford that
 /// now. Returns whether the program was installed.
 fn install(options: &Options, world: &mut World, operator: &mut Operator, id: u16, program: usize) -> bool {
-    if options.disk.is_none() || world.is_gone(id) {
+    if !options.disks.is_durable() || world.is_gone(id) {
         let is_replaced = operator.replace(world, id);
         if is_replaced {
             world.host_mut(id).settings_mut().program = program;
@@ -269,11 +268,4 @@ fn members(node: &Node) -> impl Iterator<Item = u16> {
 /// Returns whether a node has committed the first settings of its cluster.
 fn is_founded(node: &Node) -> bool {
     node.consensus().log().settings_at(node.consensus().commit()).service_version() > 0
-}
-
-/// Returns whether a host has the old program although some log has the new version. Its process
-/// is about to stop.
-pub(super) fn is_outdated(world: &World, id: u16) -> bool {
-    let version = world.programs()[world.host(id).program()].versions().version();
-    (1..=world.hosts()).filter_map(|other| world.node(other)).any(|node| node.service_version() > version)
 }

@@ -9,10 +9,10 @@ use rand::Rng;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
 
-use super::options::Options;
 use crate::World;
 use crate::checkers::Violation;
 use crate::streams::scramble;
+use crate::swarm::options::Options;
 
 /// Values to try for `limits.reply_max`, around the length of the test service's longest reply.
 /// None exceeds the default, so that the service's longest message always exceeds the limit.
@@ -23,7 +23,7 @@ const CACHE_LIMITS: [u64; 3] = [70_000, 200_000, 64 << 20];
 
 /// Gives a random command that concerns the settings, and checks its effect. Also configures the
 /// next process on a random host with session limits that differ from those in the log.
-pub(super) fn change(options: &Options, world: &mut World, rng: &mut SmallRng) -> Option<()> {
+pub(crate) fn change(options: &Options, world: &mut World, rng: &mut SmallRng) -> Option<()> {
     // Until the first settings are committed, any configuration may still become that of the
     // cluster.
     let id = world.leader()?;
@@ -53,7 +53,7 @@ pub(super) fn change(options: &Options, world: &mut World, rng: &mut SmallRng) -
 
 /// Asks the leader to change the `seed` setting, which adds a settings entry to its log and affects
 /// no limit. The leader may refuse.
-pub(super) fn change_seed(world: &mut World) {
+pub(crate) fn change_seed(world: &mut World) {
     let Some(leader) = world.leader().and_then(|id| world.node(id)) else { return };
     if leader.cluster().is_complete() {
         let seed = scramble(leader.consensus().log().last());
@@ -71,7 +71,7 @@ fn draw(options: &Options, settings: &mut Settings, rng: &mut SmallRng) -> (&'st
     let value = match name {
         "limits.request_max" => pick(&[1_000, 100_000]),
         "limits.reply_max" => pick(&REPLY_LIMITS),
-        "limits.sessions_max" => options.clients as u64 + pick(&[0, 1, 2]),
+        "limits.sessions_max" => options.clients.with_sessions as u64 + pick(&[0, 1, 2]),
         "limits.reply_cache_bytes_max" => pick(&CACHE_LIMITS),
         "timing.session_expiry_s" => pick(&[120, 600, 3_600]),
         "timing.lease_wait_s" => pick(&[0, 1, 60]),

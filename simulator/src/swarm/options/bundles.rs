@@ -37,7 +37,7 @@ impl Bundles {
 
     /// Returns the factor by which each client's number of operations is multiplied. Bundles need
     /// enough operations to grow.
-    pub(super) fn load(self) -> usize {
+    pub(crate) fn load(self) -> usize {
         1 + self.burst / 16
     }
 }

@@ -5,8 +5,8 @@ use std::time::Duration;
 use rand::Rng;
 use rand::distr::uniform::SampleRange;
 
-use super::variation::seed_for;
 use crate::streams::stream;
+use crate::swarm::seeds::seed_for;
 
 /// Draws values by name, each from its own random stream.
 #[derive(Clone, Copy)]
@@ -47,4 +47,9 @@ impl Draw {
         let mut rng = stream(seed_for(self.0, name), name, number);
         if rng.random_bool(0.5) { rng.random_range(0.0..most) } else { 0.0 }
     }
+}
+
+/// Formats a share as a percentage.
+pub(super) fn percent(share: f64) -> String {
+    format!("{:.1}%", share * 100.0)
 }

@@ -3,18 +3,63 @@
 //! Each kind has its own random stream, and each fault its own seed. So removing one fault changes
 //! nothing else in the run.
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::time::Duration;
 
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-use super::fault_kinds::{FaultId, FaultKind, PROFILES, Profile};
-use super::options::Options;
-use crate::streams::stream;
+use super::fault_kinds::{FaultId, LastingFault};
+use super::random::Draw;
 
 /// Maximum number of faults of one kind in a run.
-pub const FAULTS_MAX: u32 = 1_000;
+pub(super) const FAULTS_MAX: u32 = 1_000;
+
+/// The duration and pace of the fault phase.
+#[derive(Clone, PartialEq, Debug)]
+pub struct ScheduleOptions {
+    /// Duration of the fault phase.
+    pub fault_time: Duration,
+    /// Unit of the intervals between faults and of their durations. Each kind has its own factors.
+    pub fault_every: Duration,
+    /// If set, only these temporary faults happen.
+    pub only: Option<BTreeSet<FaultId>>,
+    /// A fault that never ends, if the group can afford it.
+    pub lasting: Option<LastingFault>,
+}
+
+impl ScheduleOptions {
+    pub(super) fn draw(draw: Draw) -> Self {
+        Self {
+            fault_time: draw.micros("fault time", 100_000..=2_000_000),
+            fault_every: draw.micros("fault every", 5_000..=150_000),
+            only: None,
+            lasting: if has_lasting_fault(draw) { *draw.pick("lasting fault", &LASTING) } else { None },
+        }
+    }
+
+    /// Returns whether the run keeps this fault.
+    pub(super) fn keeps(&self, id: FaultId) -> bool {
+        self.only.as_ref().is_none_or(|only| only.contains(&id))
+    }
+}
+
+/// Returns whether the seed asks for a fault that never ends.
+pub(super) fn has_lasting_fault(draw: Draw) -> bool {
+    draw.chance("lasting", 0.4)
+}
+
+/// Faults that never end, weighted by their probability.
+const LASTING: [Option<LastingFault>; 7] = [
+    Some(LastingFault::Deaf),
+    Some(LastingFault::Deaf),
+    Some(LastingFault::NoMulticast),
+    Some(LastingFault::OneWayCut),
+    Some(LastingFault::Cut),
+    Some(LastingFault::Deaf),
+    Some(LastingFault::SlowDisk),
+];
 
 /// A fault of a run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -36,75 +81,7 @@ impl fmt::Display for Fault {
     }
 }
 
-/// Returns the faults of a run, in the order in which they start.
-pub fn schedule(options: &Options) -> Vec<Fault> {
-    let mut faults = Vec::new();
-    for &Profile { kind, name, pace: (every, lasts), count_max } in PROFILES {
-        let mut rng = stream(options.seed, name, 0);
-        let mut at = if options.tails && kind != FaultKind::Tail { options.tail_alone } else { Duration::ZERO };
-        for number in 1..=count_max(options) {
-            at += wait(&mut rng, options.fault_every * every);
-            if kind == FaultKind::Tail && number == 1 && !options.tail_alone.is_zero() {
-                at = at.min(options.tick * 5);
-            }
-            let lasts = if lasts == 0 { Duration::ZERO } else { wait(&mut rng, options.fault_every * lasts) };
-            let lasts = match kind {
-                FaultKind::Isolation => lasts + options.tick * 20,
-                FaultKind::Tail if number % 2 == 1 => lasts + options.tick * 70,
-                FaultKind::Tail => lasts + options.tick * 40,
-                FaultKind::Outage => lasts + options.outage_min().unwrap_or_default(),
-                _ => lasts,
-            };
-            let fault = Fault { id: FaultId { kind, number }, at, lasts, seed: rng.random() };
-            if at >= options.fault_time {
-                break;
-            }
-            if options.only.as_ref().is_none_or(|only| only.contains(&fault.id)) {
-                faults.push(fault);
-            }
-        }
-    }
-    faults.sort_by_key(|fault| (fault.at, fault.id));
-    faults
-}
-
 /// Draws a duration with this mean. It is never zero.
-pub(super) fn wait(rng: &mut SmallRng, mean: Duration) -> Duration {
+pub(crate) fn wait(rng: &mut SmallRng, mean: Duration) -> Duration {
     Duration::from_nanos(1 + rng.random_range(0..=2 * mean.as_nanos() as u64))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn options() -> Options {
-        let every = |options: &Options| options.splits && options.partial && options.pauses && options.kills > 0;
-        (0..)
-            .map(Options::draw)
-            .find(|options| every(options) && schedule(options).len() > 8)
-            .expect("some seed draws these faults")
-    }
-
-    #[test]
-    fn removing_faults_leaves_the_others_unchanged() {
-        let options = options();
-        let all = schedule(&options);
-        assert!(all.is_sorted_by_key(|fault| fault.at));
-        let some: Vec<Fault> = all.iter().copied().step_by(2).collect();
-        let only = Some(some.iter().map(|fault| fault.id).collect());
-        assert_eq!(schedule(&Options { only, ..options.clone() }), some);
-        let without = schedule(&Options { pauses: false, fault_time: options.fault_time / 2, ..options.clone() });
-        let half = |fault: &&Fault| fault.id.kind != FaultKind::Pause && fault.at < options.fault_time / 2;
-        assert_eq!(without, all.iter().filter(half).copied().collect::<Vec<_>>());
-    }
-
-    #[test]
-    fn fault_names_can_be_parsed() {
-        for fault in schedule(&options()) {
-            assert_eq!(fault.id.to_string().parse(), Ok(fault.id));
-        }
-        for wrong in ["", "pause", "pause0", "3", "snow3", "pause-1", "pause99999999999"] {
-            assert!(wrong.parse::<FaultId>().is_err(), "{wrong}");
-        }
-    }
 }

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use r2p2::wire::Session;
 
-use super::options::Options;
 use super::random::Draw;
 use crate::WorldConfig;
 
@@ -19,8 +18,7 @@ const LAST_ROUND: u64 = 0x7fff;
 /// Reduces the windows and queues of a run, and starts counters just before they wrap. Each change
 /// applies in half of the runs that call this, so that one full window does not keep the others
 /// empty.
-pub(super) fn shrink(options: &Options, config: &mut WorldConfig) {
-    let draw = Draw::new(options.seed);
+pub(super) fn shrink(config: &mut WorldConfig, draw: Draw, fault_time: Duration) {
     let is_small = |name| draw.chance(name, 0.5);
     let limits = &mut config.node.limits;
     let indexed = limits.window_entries_max.max(16);
@@ -53,6 +51,6 @@ pub(super) fn shrink(options: &Options, config: &mut WorldConfig) {
     if is_small("counters before their wrap") {
         config.client.updates_after = Session::UPDATE_NUMBER_MAX - draw.range("updates before the wrap", 0..8);
         config.rounds_after = Some(LAST_ROUND - draw.range("rounds before the wrap", 0..3));
-        (config.clocks.start_min, config.clocks.start_max) = (TIMING_WRAPS_AT - options.fault_time, TIMING_WRAPS_AT);
+        (config.clocks.start_min, config.clocks.start_max) = (TIMING_WRAPS_AT - fault_time, TIMING_WRAPS_AT);
     }
 }

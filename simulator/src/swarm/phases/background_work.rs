@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
-use super::options::Options;
-use super::recovery::{HEAL_BOUND, LOOK_EVERY};
-use super::workload::Workload;
 use crate::World;
+use crate::swarm::options::Options;
+use crate::swarm::timing::{HEAL_BOUND, LOOK_EVERY};
+use crate::swarm::workload::Workload;
 
 /// A run does not wait for timers that are due later than this.
 const TIMER_WAIT_MAX: Duration = Duration::from_millis(100);

@@ -9,7 +9,7 @@ use tracing::level_filters::LevelFilter;
 use tracing::span::{Attributes, Id, Record};
 use tracing::{Event, Level, Metadata, Subscriber};
 
-use super::options::Options;
+use crate::swarm::options::Options;
 
 /// A subscriber that keeps the first `error!` event of the current thread.
 #[derive(Clone, Debug, Default)]

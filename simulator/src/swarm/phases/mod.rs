@@ -1,26 +1,36 @@
 //! The phases of one run, and its verdict.
 
+mod background_work;
+pub mod budget;
+mod error_watch;
+mod recovery;
+mod steady_state;
+
 use std::sync::Arc;
 use std::time::Duration;
 
 use hovercraft_core::Mode;
 use r2p2::Instant;
 
+pub use self::error_watch::ErrorWatch;
+use self::recovery::{StableLeader, unfinished};
 use super::case::Case;
-use super::events::ErrorWatch;
-use super::fault_kinds::LastingFault;
-use super::injector::{Injector, end_slow_steps};
-use super::neighbour::Neighbour;
-use super::options::Options;
-use super::quota::QuotaOperator;
-use super::recovery::{HEAL_BOUND, LOOK_EVERY, StableLeader, unfinished};
-use super::verdict::{Report, Verdict};
+use super::faults::injector::{Injector, end_slow_steps};
+use super::faults::neighbour::Neighbour;
+use super::faults::{damage, leaps};
+use super::operators::disk_space;
+use super::operators::quota::QuotaOperator;
+use super::options::{LastingFault, Options};
+use super::report::Report;
+use super::service::age::Age;
+use super::service::executed::Logs;
+use super::service::exercised::Exercised;
+use super::service::judge;
+use super::service::observed::Observed;
+use super::service::plan::Plan;
+use super::timing::{HEAL_BOUND, LOOK_EVERY};
+use super::verdict::Verdict;
 use super::workload::{Workload, age_of_client};
-use super::{background_work, budget, damage, disk_space, leaps, steady_state};
-use crate::check::executed::Logs;
-use crate::check::observed::Observed;
-use crate::check::plan::{Age, Plan};
-use crate::check::{Exercised, judge};
 use crate::checkers::Violation;
 use crate::recording::{Recording, RecordingConfig};
 use crate::world::Program;
@@ -68,7 +78,7 @@ pub(crate) fn run_plan(
 ) -> (Report, Option<Recording>) {
     let (options, plan) = &reconcile(options, plan);
     // Without a log, each process executes requests of its own.
-    let logs = Logs::new(options.mode != Mode::Unreplicated);
+    let logs = Logs::new(options.cluster.mode != Mode::Unreplicated);
     let (mut slot, mut workload) = (None, None);
     let watch = ErrorWatch::of(options);
     let verdict = panics::catch(|| {
@@ -88,7 +98,7 @@ pub(crate) fn run_plan(
     let (world, workload) = (world.as_ref(), workload.as_ref());
     let report = Report {
         seed: options.seed,
-        mode: options.mode,
+        mode: options.cluster.mode,
         verdict,
         faults: world.map(World::faults).unwrap_or_default(),
         traffic: world.map(|world| world.transit().traffic().clone()).unwrap_or_default(),
@@ -110,7 +120,9 @@ pub(crate) fn run_plan(
 fn reconcile(options: &Options, plan: &Plan) -> (Options, Arc<Plan>) {
     let plan = plan.of_run(options);
     let old = plan.old.clone().filter(|_| options.upgrades());
-    (Options { upgrade: old.is_some(), ..options.clone() }, Arc::new(Plan { old, ..plan.clone() }))
+    let mut options = options.clone();
+    options.upgrade.is_wanted = old.is_some();
+    (options, Arc::new(Plan { old, ..plan.clone() }))
 }
 
 /// Creates a world whose replicas record their calls in `logs`.
@@ -170,16 +182,16 @@ fn run_phases(options: &Options, world: &mut World, workload: &mut Workload, wat
     (1..=world.hosts()).for_each(|id| world.host_mut(id).volume_mut().free_space());
     let mut result = steady_state::meet_again(options, world, workload)
         .and_then(|()| background_work::finish(options, world, workload));
-    if options.steady_state {
+    if options.ending.steady_state {
         result = result.and_then(|()| steady_state::run(options, world, workload, injector.affected()));
     }
-    if options.idle
+    if options.ending.idle
         && result.is_ok()
         && let Err(violation) = budget::come_to_rest(world, !injector.affected().is_empty())
     {
         world.report(violation);
     }
-    if options.final_leaps && result.is_ok() && goes_on(world, workload) {
+    if options.ending.final_leaps && result.is_ok() && goes_on(world, workload) {
         workload.check_sessions(options, world);
         leaps::fire_remaining_timers(world);
     }
@@ -200,7 +212,7 @@ fn recover(
     // A deaf leader needs a ForwardIds message for each request. A gateway may admit only one at a
     // time, and so too few for the leader to notice its deafness, while the refused clients back
     // off.
-    let is_slow = options.lasting == Some(LastingFault::Deaf) && world.config().gateway.is_some();
+    let is_slow = options.schedule.lasting == Some(LastingFault::Deaf) && world.config().gateway.is_some();
     let bound = if is_slow { HEAL_BOUND * 3 } else { HEAL_BOUND };
     let (end, helps_from) = (world.now() + bound, world.now() + damage::HELP_AFTER);
     // A router may list a worker only because of a dead process, whose farewell is still on its way.
@@ -214,7 +226,7 @@ fn recover(
         }
         let are_clients_served = workload.outstanding(options) == 0 && workload.next() == Instant::FAR_FUTURE;
         disk_space::apply_remedy(world, injector.affected(), are_clients_served);
-        if let Some(what) = steady.overdue_request(world, options.tick) {
+        if let Some(what) = steady.overdue_request(world, options.cluster.tick) {
             return Some(what);
         }
         waits_for = unfinished(options, world, workload, injector);

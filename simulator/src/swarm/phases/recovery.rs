@@ -7,17 +7,10 @@ use hovercraft_core::{Mode, Term};
 use hovercraft_multicast::gateway::Gateway;
 use r2p2::Instant;
 
-use super::injector::Injector;
-use super::options::Options;
-use super::workload::Workload;
+use crate::swarm::faults::injector::Injector;
+use crate::swarm::options::Options;
+use crate::swarm::workload::Workload;
 use crate::{Party, World};
-
-/// Maximum time that the cluster may take to recover and to answer all clients after the last
-/// fault.
-pub const HEAL_BOUND: Duration = Duration::from_secs(20);
-
-/// Maximum interval between two checks of recovery and of the clients.
-pub const LOOK_EVERY: Duration = Duration::from_millis(2);
 
 /// Maximum time that a request may wait at a stable, idle leader.
 const WAIT_MAX: Duration = Duration::from_millis(400);
@@ -75,7 +68,7 @@ pub(super) fn unfinished(options: &Options, world: &World, workload: &Workload, 
     if let Some(out) = world.gateway().map(Gateway::in_flight).filter(|out| *out > 0) {
         return Some(format!("the gateway still holds {out} credits"));
     }
-    if options.mode == Mode::Unreplicated {
+    if options.cluster.mode == Mode::Unreplicated {
         return None;
     }
     let Some(leader) = world.leader().and_then(|id| world.node(id)) else {
@@ -146,7 +139,7 @@ pub(super) fn unfinished(options: &Options, world: &World, workload: &Workload, 
         let changed_at = node.consensus().log().settings().version_since;
         let mut saved = node.snapshots().map(|info| info.index).chain(world.host(id).volume().checkpoint());
         let has_snapshot = changed_at == 0 || saved.any(|index| index >= changed_at);
-        if options.disk.is_some() && !has_snapshot && !injector.affected().contains(&id) {
+        if options.disks.is_durable() && !has_snapshot && !injector.affected().contains(&id) {
             return Some(format!("{:?} has taken no snapshot since the version has changed", node.me()));
         }
         together.insert(node.me());

@@ -17,11 +17,10 @@ use r2p2::wire::{Header, Packet, Policy};
 use rand::Rng;
 
 use super::budget::{ANNOUNCED_EVERY, Meter};
-use super::fault_kinds::LastingFault;
-use super::options::Options;
-use super::workload::Workload;
-use crate::check::operation::Operation;
 use crate::streams::stream;
+use crate::swarm::options::{LastingFault, Options};
+use crate::swarm::service::operation::Operation;
+use crate::swarm::workload::Workload;
 use crate::world::ExitDetectionConfig;
 use crate::{Party, World};
 
@@ -49,7 +48,7 @@ const AT_DEATH: usize = 3;
 /// describes the first failure.
 pub(super) fn run(options: &Options, world: &mut World, workload: &mut Workload, affected: &BTreeSet<u16>) -> Result {
     // A slow disk delays replies for longer than the check waits.
-    if !affected.is_empty() && options.lasting == Some(LastingFault::SlowDisk) {
+    if !affected.is_empty() && options.schedule.lasting == Some(LastingFault::SlowDisk) {
         return Ok(());
     }
     SteadyStateCheck::new(options, world, workload, affected.is_empty()).all(world)
@@ -59,14 +58,14 @@ pub(super) fn run(options: &Options, world: &mut World, workload: &mut Workload,
 /// new addresses. An idle client does not notice that nodes have moved, and nodes cannot send
 /// messages to an idle client that has moved.
 pub(super) fn meet_again(options: &Options, world: &mut World, workload: &mut Workload) -> Result {
-    if !options.moves && !options.nats {
+    if !options.network.moves && !options.network.nats {
         return Ok(());
     }
     let mut steady_state = SteadyStateCheck::new(options, world, workload, false);
     world.run_for(ANSWERED_WITHIN);
     for client in options.without_sessions()..world.clients().count() {
         let is_sent = steady_state.workload.probe(world, client, Kind::Write).map_err(|error| error.to_string())?;
-        if is_sent && options.nats && options.gateway.is_some() {
+        if is_sent && options.network.nats && options.frontend.gateway.is_some() {
             // Only after a timeout does a client open its new NAT to all nodes (protocol.md
             // §7.16).
             let rule = world.lose_when(move |flight| flight.to == Party::Client(client));
@@ -108,10 +107,10 @@ impl<'a> SteadyStateCheck<'a> {
 
     fn all(&mut self, world: &mut World) -> Result {
         world.run_for(world.last_arrival().since(world.now()) + REST);
-        if let Some(gateway) = &self.options.gateway {
+        if let Some(gateway) = &self.options.frontend.gateway {
             // A new gateway refuses the FEEDBACK of a node with a wrong clock until that node has
             // announced itself (protocol.md §3.5).
-            if self.options.seals && self.options.protector_clocks {
+            if self.options.security.seals && self.options.security.protector_clocks {
                 world.run_for(ANNOUNCED_EVERY);
             }
             // A late packet of a long request takes a credit, which only its deadline returns.
@@ -120,7 +119,7 @@ impl<'a> SteadyStateCheck<'a> {
         }
         // A node that was behind keeps old requests until they expire. As the next leader it would
         // order them again, before those of the check.
-        let end = world.now() + self.options.order_age_max * 4 + ANSWERED_WITHIN;
+        let end = world.now() + self.options.limits.order_age_max * 4 + ANSWERED_WITHIN;
         while let Some(id) = holds_requests(world)
             && self.is_healthy
             && world.violation().is_none()
@@ -132,7 +131,7 @@ impl<'a> SteadyStateCheck<'a> {
         }
         // A follower may have yet to fetch a request that a ForwardIds message has just brought to
         // the leader. That traffic, and the reply, do not belong to the check.
-        let has_followers = self.is_healthy && self.options.mode != Mode::Unreplicated;
+        let has_followers = self.is_healthy && self.options.cluster.mode != Mode::Unreplicated;
         if has_followers && lagging(world, |leader| leader.consensus().log().last()).is_some() {
             world.run_for(REST);
             await_followers(world)?;
@@ -145,7 +144,7 @@ impl<'a> SteadyStateCheck<'a> {
         let has_earlier_work = holds_direct_reads(world);
         // In mode `raft` a sessionless client does not find the leader, because it never sends
         // again.
-        let first = if self.options.mode == Mode::Raft { self.options.plain_clients } else { 0 };
+        let first = if self.options.cluster.mode == Mode::Raft { self.options.clients.plain } else { 0 };
         for client in first..world.clients().count() {
             self.call(world, client, Kind::Write)?;
             self.call(world, client, Kind::Read)?;
@@ -157,7 +156,7 @@ impl<'a> SteadyStateCheck<'a> {
         if !has_earlier_work {
             self.check_traffic(world, start);
         }
-        if self.options.mode == Mode::Unreplicated || !self.is_healthy {
+        if self.options.cluster.mode == Mode::Unreplicated || !self.is_healthy {
             return Ok(());
         }
         self.check_date(world)?;
@@ -198,7 +197,7 @@ impl<'a> SteadyStateCheck<'a> {
     /// Whether the client sends an operation to one node as a direct read, although the nodes
     /// classify it as a write. The leader then learns of it only by a ForwardIds message.
     fn needs_forward_ids(&self, operation: &Operation) -> bool {
-        self.options.direct_reads && self.workload.is_ordered_read(operation)
+        self.options.clients.direct_reads && self.workload.is_ordered_read(operation)
     }
 
     /// Makes the network drop all retransmitted requests from now on.
@@ -233,7 +232,7 @@ impl<'a> SteadyStateCheck<'a> {
         clocks.sort_unstable();
         // A long jump of log time takes the agreed time along, and only an operator takes it back.
         let ahead = context.wall_clock().since(clocks[0]) + ANSWERED_WITHIN;
-        if self.options.jump_max > CLOCK_JUMP_MAX && ahead > CLOCK_JUMP_MAX {
+        if self.options.clocks.jump_max > CLOCK_JUMP_MAX && ahead > CLOCK_JUMP_MAX {
             return Ok(());
         }
         // This leaves out that the agreed time stands still after it was set back.
@@ -274,7 +273,7 @@ impl<'a> SteadyStateCheck<'a> {
                 // After several jumps of the clocks, FEEDBACK may count only from the node's next salt on.
                 // Until then its credits return at their deadline (protocol.md §3.5).
                 Some(Outcome::NotExecuted(NotExecuted::Dropped))
-                    if self.options.protector_clocks && refused_feedback(world) > self.refused_before =>
+                    if self.options.security.protector_clocks && refused_feedback(world) > self.refused_before =>
                 {
                     return Ok(());
                 }
@@ -286,8 +285,8 @@ impl<'a> SteadyStateCheck<'a> {
         let is_by_forward_ids =
             !self.is_healthy || self.workload.operations.last().is_some_and(|last| self.needs_forward_ids(last));
         // The timeout of a direct read is longer too, and a client tries each dead member once.
-        let is_retransmitted = self.options.direct_reads && kind == Kind::Read && has_waited_for_dead_node;
-        if (is_by_forward_ids || is_retransmitted) && self.options.session_expiry < REST * 2 {
+        let is_retransmitted = self.options.clients.direct_reads && kind == Kind::Read && has_waited_for_dead_node;
+        if (is_by_forward_ids || is_retransmitted) && self.options.sessions.expiry < REST * 2 {
             return Ok(());
         }
         Err(format!("the session of client {client} expires again and again"))
@@ -327,8 +326,8 @@ impl<'a> SteadyStateCheck<'a> {
         // for a short time does not always survive an election. A log that keeps fewer entries than
         // these requests and their tick entries no longer says which answers the dead leader has
         // owed.
-        let survive = self.options.mode.is_spread()
-            && self.options.order_age_max >= Duration::from_secs(1)
+        let survive = self.options.cluster.mode.is_spread()
+            && self.options.limits.order_age_max >= Duration::from_secs(1)
             && self.options.log_entries_max() > 2 * AT_DEATH;
         if survive {
             self.lose_copies(world);

@@ -12,9 +12,9 @@ use std::collections::{BTreeMap, VecDeque};
 
 use rand::seq::IndexedRandom;
 
-use super::variation::{PARENT, VARIATIONS, variation};
-use super::{Report, seed_of};
 use crate::streams::stream;
+use crate::swarm::report::Report;
+use crate::swarm::seeds::{PARENT, VARIATIONS, seed_of, variation};
 
 /// Initial limit on the runs that may be in progress at once. The limit grows with the number of
 /// finished runs, to use many processors.
@@ -137,7 +137,8 @@ mod tests {
     use std::collections::BTreeSet;
 
     use super::*;
-    use crate::swarm::{Options, Verdict};
+    use crate::swarm::options::Options;
+    use crate::swarm::verdict::Verdict;
 
     /// Returns the seeds of a swarm in which only run 2 reaches some situation. So many runs are
     /// under way at once, and end in reverse order.

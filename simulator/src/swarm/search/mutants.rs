@@ -4,8 +4,11 @@ use std::time::Duration;
 
 use hovercraft_core::mutation::{self, Mutation};
 
-use super::{Case, Explorer, Report, Verdict};
-use crate::Simulation;
+use super::explorer::Explorer;
+use crate::swarm::case::Case;
+use crate::swarm::report::Report;
+use crate::swarm::simulation::Simulation;
+use crate::swarm::verdict::Verdict;
 
 /// Result of a search for a run that detects a mutation (a deliberate bug).
 #[derive(Clone, Debug)]

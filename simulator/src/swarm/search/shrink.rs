@@ -10,13 +10,13 @@
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use super::case::Case;
-use super::fault_kinds::FaultId;
-use super::faults::schedule;
-use super::overrides::QUANTITIES;
-use super::verdict::{Report, Verdict, VerdictKind};
-use crate::check::Simulation;
 use crate::checkers::Violation;
+use crate::swarm::case::Case;
+use crate::swarm::case::overrides::QUANTITIES;
+use crate::swarm::options::FaultId;
+use crate::swarm::report::Report;
+use crate::swarm::simulation::Simulation;
+use crate::swarm::verdict::{Verdict, VerdictKind};
 
 /// Result of a reduction.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -154,7 +154,7 @@ impl<R: FnMut(&Case) -> Report, G: FnMut(Progress) -> bool> Shrinker<'_, R, G> {
         let (options, failed) = (case.options(), report.time);
         // One microsecond later, so that a fault at that very moment still happens.
         let micros = |at: Duration| at.as_micros() as u64 + 1;
-        let last = schedule(&options).last().map_or(0, |fault| micros(fault.at));
+        let last = options.faults().last().map_or(0, |fault| micros(fault.at));
         for value in [last, micros(failed)] {
             if value >= QUANTITIES[quantity].least && value < QUANTITIES[quantity].of(&options) {
                 self.keeps(self.with(quantity, value));
@@ -164,7 +164,7 @@ impl<R: FnMut(&Case) -> Report, G: FnMut(Progress) -> bool> Shrinker<'_, R, G> {
 
     /// Removes temporary faults by delta debugging.
     fn fewer_faults(&mut self) {
-        let mut faults: Vec<FaultId> = schedule(&self.best.0.options()).iter().map(|fault| fault.id).collect();
+        let mut faults: Vec<FaultId> = self.best.0.options().faults().iter().map(|fault| fault.id).collect();
         let mut parts = 1;
         while !faults.is_empty() && parts <= faults.len() && !self.over {
             let len = faults.len().div_ceil(parts);
@@ -219,7 +219,7 @@ impl<R: FnMut(&Case) -> Report, G: FnMut(Progress) -> bool> Shrinker<'_, R, G> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::swarm::{FaultKind, Options};
+    use crate::swarm::options::{FaultKind, Options};
 
     fn invalid_reply() -> Verdict {
         Verdict::Safety(Violation::InvalidReply { what: String::new() })
@@ -227,10 +227,13 @@ mod tests {
 
     /// Fails if the run has both needed faults, loss, and more than 10 operations.
     fn broken(options: &Options, needed: [FaultId; 2]) -> Verdict {
-        let ids: Vec<FaultId> = schedule(options).iter().map(|fault| fault.id).collect();
-        if needed.iter().all(|id| ids.contains(id)) && options.network.loss > 0.0 && options.operations > 10 {
+        let ids: Vec<FaultId> = options.faults().iter().map(|fault| fault.id).collect();
+        if needed.iter().all(|id| ids.contains(id))
+            && options.network.links.loss > 0.0
+            && options.workload.operations > 10
+        {
             invalid_reply()
-        } else if options.clients == 1 {
+        } else if options.clients.with_sessions == 1 {
             Verdict::Liveness("a different bug".to_owned())
         } else {
             Verdict::Clean
@@ -247,7 +250,7 @@ mod tests {
             .find_map(|case| {
                 let options = case.options();
                 let report = Report::of(&options, broken(&options, needed()));
-                (report.verdict == invalid_reply() && schedule(&options).len() > 10 && options.nodes > 3)
+                (report.verdict == invalid_reply() && options.faults().len() > 10 && options.cluster.nodes > 3)
                     .then_some((case, report))
             })
             .expect("some seed draws such a run")
@@ -263,11 +266,21 @@ mod tests {
         let shrunk = shrink(&Simulation::of_registers(), &case, &first, run, |_| true);
         assert!(shrunk.complete && shrunk.report.verdict == invalid_reply());
         let options = shrunk.case.options();
-        let left: BTreeSet<FaultId> = schedule(&options).iter().map(|fault| fault.id).collect();
+        let left: BTreeSet<FaultId> = options.faults().iter().map(|fault| fault.id).collect();
         assert_eq!(left, BTreeSet::from(needed()), "{}", shrunk.case);
-        assert_eq!((options.operations, options.nodes, options.pipeline), (11, 1, 1), "{}", shrunk.case);
-        assert_eq!((options.plain_clients, options.clients, options.kills), (0, 1, 0), "{}", shrunk.case);
-        assert!(options.network.loss > 0.0 && options.network.duplicate == 0.0);
+        assert_eq!(
+            (options.workload.operations, options.cluster.nodes, options.workload.pipeline),
+            (11, 1, 1),
+            "{}",
+            shrunk.case
+        );
+        assert_eq!(
+            (options.clients.plain, options.clients.with_sessions, options.processes.kills),
+            (0, 1, 0),
+            "{}",
+            shrunk.case
+        );
+        assert!(options.network.links.loss > 0.0 && options.network.links.duplicate == 0.0);
         assert!(shrunk.tried < 400, "{} runs", shrunk.tried);
     }
 

@@ -18,7 +18,7 @@ use hovercraft_core::service::{Machine, PartitionTokens, Timers};
 use hovercraft_core::{ClientId, Context, LogIndex, QueryContext, Reply, SessionEnd};
 use r2p2::Instant;
 
-use super::plan::{Age, Plan};
+use super::age::Age;
 
 /// Budget for the snapshots that are taken to compare replicas, in bytes per call. So small states
 /// are compared after every call, and large ones less often.
@@ -121,12 +121,6 @@ pub(crate) struct Replica {
 }
 
 impl Replica {
-    /// Returns a replica with the initial state. The node id 0 stands for a copy outside the
-    /// cluster.
-    pub(super) fn new(plan: &Plan, node: u16, age: Age) -> Self {
-        Self { node, is_restored: false, program: plan.old.as_ref().map(|_| age), shares_layout: plan.new.is_typed() }
-    }
-
     pub(super) fn age(self) -> Age {
         self.program.unwrap_or(Age::New)
     }

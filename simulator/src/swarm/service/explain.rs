@@ -7,8 +7,9 @@ use bytes::Bytes;
 use history::subject::{Difference, Value, shorten};
 use hovercraft_core::service::audit::Mistake;
 
+use super::age::Age;
 use super::executed::{Action, Call, CallResult, Done, Executed, Finding, Place, Replica};
-use super::plan::{Age, Plan};
+use super::plan::Plan;
 use super::replay::ServiceCopy;
 use super::shortest::shortest;
 use crate::checkers::Violation;

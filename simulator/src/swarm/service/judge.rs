@@ -22,15 +22,16 @@ use hovercraft_core::applier::{OVER_QUOTA, REASON_EVICTED};
 use hovercraft_core::{LogIndex, Mode};
 use r2p2::client::{NotExecuted, Outcome};
 
+use super::age::Age;
 use super::executed::{Action, Call, CallResult, Executed, Logs, lock};
 use super::explain::{explain, last_calls};
 use super::operation::Operation;
-use super::plan::{Age, Plan};
+use super::plan::Plan;
 use super::replay::replay;
 use crate::checkers::Violation;
 use crate::streams::stream;
+use crate::swarm::operators::quota::QuotaOperator;
 use crate::swarm::options::Options;
-use crate::swarm::quota::QuotaOperator;
 use crate::swarm::verdict::Verdict;
 
 /// Returns the first bug of the service that has been recorded in one of the logs, with its
@@ -64,11 +65,11 @@ pub(crate) fn judge(options: &Options, plan: &Arc<Plan>, logs: &Logs, operations
     // A worker without a log executes copies that the network has made, and every node executes
     // copies of sessionless reads. The parts of two long replies may then be mixed, unless
     // the client has a key and therefore gets a digest.
-    let executes_copies = options.mode == Mode::Unreplicated && options.network.duplicate > 0.0;
+    let executes_copies = options.cluster.mode == Mode::Unreplicated && options.network.links.duplicate > 0.0;
     let is_long =
         |operation: &Operation| matches!(&operation.end, Some((_, Outcome::Ok(reply))) if reply.len() > UNMIXED_MAX);
     let may_mix =
-        |operation: &Operation| !options.seals && (executes_copies || operation.is_read) && is_long(operation);
+        |operation: &Operation| !options.security.seals && (executes_copies || operation.is_read) && is_long(operation);
     let mut checked = operations.iter().filter(|operation| operation.has_session || !may_mix(operation));
     if let Some(what) = checked.find_map(|operation| wrong_reply(plan, &logs, operation)) {
         return Verdict::Safety(Violation::InvalidReply { what });

@@ -18,8 +18,9 @@ use hovercraft_core::{Class, ClientId, Context, QueryContext, Reply, SessionEnd}
 use r2p2::Instant;
 use r2p2::client::Kind;
 
-use super::executed::{Action, Call, CallResult, Done, Finding, Log, Logs, Progress, Replica, State, lock};
-use super::plan::{Age, Plan};
+use super::age::Age;
+use super::executed::{Action, Call, CallResult, Done, Finding, Log, Logs, Progress, State, lock};
+use super::plan::Plan;
 use crate::panics;
 
 /// Message of a deliberate panic that a request triggers. Such a panic does not count as a bug of
@@ -54,7 +55,7 @@ impl Observed {
     /// Creates a replica with the initial state. `node` is its node id, or 0 for a twin (a second
     /// applier, whose calls are not recorded).
     pub(crate) fn new(plan: Arc<Plan>, age: Age, logs: &Logs, node: u16) -> Self {
-        let progress = Progress::new(Replica::new(&plan, node, age));
+        let progress = Progress::new(plan.replica(node, age));
         let (machine, log) = (plan.build(age).machine(), (node > 0).then(|| logs.join()));
         Self {
             machine,

@@ -5,7 +5,7 @@ use hovercraft_core::LogIndex;
 use r2p2::Instant;
 use r2p2::client::Outcome;
 
-use super::plan::Age;
+use super::age::Age;
 
 /// One operation of one client.
 #[derive(Clone, Debug)]

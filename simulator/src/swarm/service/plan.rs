@@ -4,16 +4,16 @@ use std::fmt::Write;
 use std::sync::{Arc, OnceLock};
 
 use bytes::Bytes;
-use history::subject::{Value, shorten};
+use history::subject::{Subject, Value, shorten};
 use hovercraft_core::Class;
 use hovercraft_core::service::{Fit, Machine, Versions};
 use r2p2::client::Kind;
 use rand::rngs::SmallRng;
 
-use super::executed::{Action, Call, CallResult, Done, Executed};
+use super::age::Age;
+use super::executed::{Action, Call, CallResult, Done, Executed, Replica};
 use super::operation::Operation;
-use crate::swarm::Schemas;
-use crate::swarm::options::Options;
+use crate::swarm::options::{Options, Schemas};
 use crate::swarm::verdict::Verdict;
 use crate::world::SERVICE_NAME;
 
@@ -42,22 +42,48 @@ pub(crate) struct Plan {
     pub(crate) typed: Vec<(Schemas, Arc<Self>)>,
 }
 
-/// One of the two programs of an upgrade. Without an upgrade there is only the new one.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Age {
-    Old,
-    New,
-}
-
 impl Plan {
+    /// Returns the plan for the service that `new` creates, with random requests and no checks of
+    /// its own.
+    pub(crate) fn of<S: Subject<K>, K>(new: impl Fn() -> S + Send + Sync + 'static) -> Self {
+        let texts = Texts {
+            request: S::request_text,
+            reply: S::reply_text,
+            event: S::event_text,
+            state: S::state_value,
+            reply_value: S::reply_value,
+            event_value: S::event_value,
+        };
+        let new = Build {
+            new: Arc::new(move || new().into_state_machine().into()),
+            traced: Arc::default(),
+            decodes: S::IS_TYPED.then_some(|request| S::request(request).is_some()),
+            draw: draw::<S, K>,
+            clients: None,
+            invariants: Vec::new(),
+            texts,
+        };
+        Self {
+            new,
+            old: None,
+            probe: None,
+            models: Vec::new(),
+            is_deterministic: false,
+            has_oversized: true,
+            has_sessionless_writes: true,
+            audit: |_| None,
+            typed: Vec::new(),
+        }
+    }
+
     /// Returns the plan of the run with these options.
     pub(crate) fn of_run(&self, options: &Options) -> &Self {
-        self.typed.iter().find(|(schemas, _)| Some(*schemas) == options.schemas).map_or(self, |(_, plan)| plan)
+        self.typed.iter().find(|(schemas, _)| Some(*schemas) == options.service.schemas).map_or(self, |(_, plan)| plan)
     }
 
     /// Returns a copy of this plan whose linearizability checks have a search budget of 0. They
     /// then accept only the order of the log.
-    pub(super) fn without_search(&self) -> Self {
+    pub(crate) fn without_search(&self) -> Self {
         let limited = |model: Model| -> Model { Arc::new(move |operations, indices, _| model(operations, indices, 0)) };
         Self { models: self.models.iter().cloned().map(limited).collect(), ..self.clone() }
     }
@@ -74,6 +100,17 @@ impl Plan {
     /// Returns the program that defines a version of the service.
     pub(crate) fn build_of(&self, version: u32) -> &Build {
         self.build(if version < self.new.version() { Age::Old } else { Age::New })
+    }
+
+    /// Returns a replica with the initial state. The node id 0 stands for a copy outside the
+    /// cluster.
+    pub(super) fn replica(&self, node: u16, age: Age) -> Replica {
+        Replica {
+            node,
+            is_restored: false,
+            program: self.old.as_ref().map(|_| age),
+            shares_layout: self.new.is_typed(),
+        }
     }
 
     /// Returns the version with which the cluster begins.
@@ -114,27 +151,35 @@ impl Plan {
     }
 }
 
+/// Generates a random encoded request, for tests that have no request generator of their own.
+fn draw<S: Subject<K>, K>(rng: &mut SmallRng) -> Bytes {
+    let drawn = S::draw(rng);
+    S::encode(drawn.unwrap_or_else(|error| {
+        panic!("requests cannot be drawn at random: {error}. Draw them with `.requests(|rng, client| …)`")
+    }))
+}
+
 /// One program of a service, with its clients and invariants.
 #[derive(Clone)]
 pub(crate) struct Build {
     /// Creates the initial state.
-    pub(super) new: Arc<dyn Fn() -> Box<dyn Machine> + Send + Sync>,
+    new: Arc<dyn Fn() -> Box<dyn Machine> + Send + Sync>,
     /// The program's versions and request classifier, computed on first use. Tracing the types of
     /// the service takes time, so all runs share the result.
-    pub(super) traced: Arc<OnceLock<Traced>>,
+    traced: Arc<OnceLock<Traced>>,
     /// Returns whether the bytes decode as a request of a typed `Service`. `None` for a
     /// `StateMachine`, which decodes requests itself.
-    pub(super) decodes: Option<fn(&Bytes) -> bool>,
+    decodes: Option<fn(&Bytes) -> bool>,
     /// Generates a random request, for tests that have no request generator of their own.
-    pub(super) draw: fn(&mut SmallRng) -> Bytes,
+    draw: fn(&mut SmallRng) -> Bytes,
     /// Creates the request generator of a client, if the test has one.
-    pub(super) clients: Option<NewGenerator>,
-    pub(super) invariants: Vec<Invariant>,
-    pub(super) texts: Texts,
+    pub(crate) clients: Option<NewGenerator>,
+    pub(crate) invariants: Vec<Invariant>,
+    pub(crate) texts: Texts,
 }
 
 /// The versions of a program, and its function that tells reads from writes.
-pub(super) type Traced = (Arc<Versions>, fn(u32, &[u8]) -> Class);
+type Traced = (Arc<Versions>, fn(u32, &[u8]) -> Class);
 
 impl Build {
     /// Creates the initial state.
@@ -280,7 +325,7 @@ impl SimulatedClient {
     }
 
     /// Version of the service that is in force in the cluster. It changes during an
-    /// [upgrade](super::Check::upgrade_from).
+    /// [upgrade](crate::Check::upgrade_from).
     pub fn service_version(&self) -> u32 {
         self.version
     }

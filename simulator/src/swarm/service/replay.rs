@@ -12,9 +12,10 @@ use r2p2::Instant;
 use rand::Rng;
 use rand::rngs::SmallRng;
 
+use super::age::Age;
 use super::executed::{Action, Call, Done, Executed, Finding, Place, Replica, State};
 use super::observed::{migrate, restore, snapshot_of, state_of};
-use super::plan::{Age, Plan};
+use super::plan::Plan;
 use crate::panics;
 
 /// Probability that the replay replaces its copy of the service by one restored from a snapshot, at
@@ -42,7 +43,7 @@ impl<'a> ServiceCopy<'a> {
     fn of_version(plan: &'a Plan, age: Age, version: u32) -> Self {
         let mut machine = plan.build(age).machine();
         machine.follow(plan.build_of(version).versions().own());
-        Self { plan, me: Replica::new(plan, 0, age), machine, effects: Effects::default(), version, index: 0 }
+        Self { plan, me: plan.replica(0, age), machine, effects: Effects::default(), version, index: 0 }
     }
 
     /// Creates a copy with the state of a snapshot.
@@ -87,7 +88,7 @@ impl<'a> ServiceCopy<'a> {
     /// state.
     fn hand_over(&mut self, age: Age, at: Place) -> Result<(), Box<Finding>> {
         let state = self.state().map_err(|error| Finding::Unwritable { at, by: self.me, error })?;
-        let (from, by) = (Some(self.me), Replica::new(self.plan, 0, age));
+        let (from, by) = (Some(self.me), self.plan.replica(0, age));
         let mut copy =
             Self::restored(self.plan, age, &state).map_err(|error| Finding::Unrestorable { from, by, error })?;
         // Unlike the snapshot of a node, `state` has all rows in one layout, which changes their size.

@@ -1,5 +1,7 @@
 //! Operations of the clients in a run, and their outcomes.
 
+mod sessions;
+
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,19 +13,15 @@ use r2p2::client::{Completion, Kind, NotExecuted, Outcome, SubmitError, Ticket};
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-use super::bundles::Bundles;
-use super::faults::wait;
-use super::options::Options;
-use super::sessions::Sessions;
+use self::sessions::Sessions;
+use super::options::{Bundles, ENOUGH_FOR_ALL_REPLIES, Options, wait};
+use super::service::age::Age;
+use super::service::executed::{CallResult, Logs, lock};
+use super::service::operation::Operation;
+use super::service::plan::{Generator, Plan, SimulatedClient};
 use crate::World;
-use crate::check::executed::{CallResult, Logs, lock};
-use crate::check::operation::Operation;
-use crate::check::plan::{Age, Generator, Plan, SimulatedClient};
 use crate::checkers::Violation;
 use crate::streams::stream;
-
-/// A cache of this size never evicts the replies of a run.
-pub(super) const ENOUGH_FOR_ALL_REPLIES: usize = 64 << 20;
 
 /// Mean time after which a client cancels an operation, if it does.
 const TIMEOUT: Duration = Duration::from_millis(5);
@@ -80,16 +78,16 @@ pub(super) fn age_of_client(options: &Options, number: usize) -> Age {
 impl Workload {
     pub(super) fn new(options: &Options, plan: Arc<Plan>, logs: Logs) -> Self {
         let version = plan.first_version();
-        let clients = (0..options.clients + options.plain_clients)
+        let clients = (0..options.clients.count())
             .map(|number| {
                 (
                     number,
                     age_of_client(options, number),
-                    options.bundles.filter(|_| number >= options.without_sessions()),
+                    options.clients.bundles.filter(|_| number >= options.without_sessions()),
                 )
             })
             .map(|(number, age, bundles)| ClientWork {
-                rng: match number.checked_sub(options.plain_clients) {
+                rng: match number.checked_sub(options.clients.plain) {
                     None => stream(options.seed, "plain client", number as u64),
                     Some(number) => stream(options.seed, "client's work", number as u64),
                 },
@@ -103,8 +101,8 @@ impl Workload {
                     last_reply: None,
                     details: stream(options.seed, "details", number as u64),
                 },
-                left: options.operations * bundles.map_or(1, Bundles::load),
-                pipeline: options.pipeline.max(bundles.map_or(1, |bundles| bundles.burst)),
+                left: options.workload.operations * bundles.map_or(1, Bundles::load),
+                pipeline: options.workload.pipeline.max(bundles.map_or(1, |bundles| bundles.burst)),
                 bursts: bundles.map(|bundles| (bundles, stream(options.seed, "bursts", number as u64))),
                 next: Instant::ZERO,
                 outstanding: BTreeMap::new(),
@@ -112,7 +110,7 @@ impl Workload {
             .collect();
         let changes_interface = plan.changes_interface();
         let is_outdated = |number: &usize| changes_interface && age_of_client(options, *number) == Age::Old;
-        let outdated = (0..options.clients + options.plain_clients).filter(is_outdated).collect();
+        let outdated = (0..options.clients.count()).filter(is_outdated).collect();
         Self {
             needs_sessions: changes_interface,
             version,
@@ -121,7 +119,7 @@ impl Workload {
             sessions: Sessions::new(outdated),
             clients,
             operations: Vec::new(),
-            cache_bytes_min: options.reply_cache_bytes_max,
+            cache_bytes_min: options.sessions.reply_cache_bytes_max,
             answered: 0,
             invalid_reply: None,
         }
@@ -177,7 +175,7 @@ impl Workload {
     pub(super) fn act(&mut self, options: &Options, world: &mut World) {
         let now = world.now();
         self.check_sessions(options, world);
-        if let Some(leader) = world.leader().and_then(|id| world.node(id)).filter(|_| options.settings) {
+        if let Some(leader) = world.leader().and_then(|id| world.node(id)).filter(|_| options.operator.settings) {
             let settings = leader.consensus().log().settings();
             self.cache_bytes_min = self.cache_bytes_min.min(settings.sessions.cache_bytes_max);
             self.sessions.limit_messages(settings.reply_max);
@@ -192,8 +190,8 @@ impl Workload {
                 self.ended(options, world, number, at, completion);
                 // A further operation waits until the session has ended, so the run does too.
                 let client = &mut self.clients[number];
-                if client.left > 0 && client.state.details.random_bool(options.closes) {
-                    if options.abandons { world.abandon(number) } else { world.close(number) }
+                if client.left > 0 && client.state.details.random_bool(options.sessions.closes) {
+                    if options.sessions.abandons { world.abandon(number) } else { world.close(number) }
                 }
             }
             for (&ticket, (_, cancel_at)) in &mut self.clients[number].outstanding {
@@ -216,7 +214,7 @@ impl Workload {
     pub(super) fn burst(&mut self, options: &Options, world: &mut World) {
         for number in (options.without_sessions()..self.clients.len()).cycle().take(TAIL_OPERATIONS) {
             self.clients[number].left += 1;
-            self.submit(options, world, number, (options.think, None));
+            self.submit(options, world, number, (options.workload.think, None));
             world.drive_client(number);
         }
     }
@@ -229,7 +227,7 @@ impl Workload {
         });
         let count = count.min(*left).min(*pipeline - outstanding.len());
         // The operations last as long as those of a client without bursts.
-        let (think, first) = (options.think * count as u32 / load as u32, self.operations.len());
+        let (think, first) = (options.workload.think * count as u32 / load as u32, self.operations.len());
         for _ in 0..count {
             let like = self.operations.get(first).filter(|_| is_uniform);
             let kind = like.map(|first| if first.is_read { Kind::Read } else { Kind::Write });
@@ -261,16 +259,16 @@ impl Workload {
         };
         client.state.sent += 1;
         let is_too_long = self.plan.has_oversized && client.state.has_session;
-        let request = if is_too_long && client.state.details.random_bool(options.oversized) {
+        let request = if is_too_long && client.state.details.random_bool(options.workload.oversized) {
             // Nodes must refuse it, and never execute it.
             let mut long = request.to_vec();
-            long.resize(long.len().max(options.request_max + 1), 0);
+            long.resize(long.len().max(options.limits.request_max + 1), 0);
             long.into()
         } else {
             request
         };
-        let is_misjudged = client.state.details.random_bool(options.wrong_kinds);
-        let cancel = client.rng.random_bool(options.cancels);
+        let is_misjudged = client.state.details.random_bool(options.workload.wrong_kinds);
+        let cancel = client.rng.random_bool(options.workload.cancels);
         let timeout = wait(&mut client.rng, TIMEOUT);
         let cancel_at = if cancel { now + timeout } else { Instant::FAR_FUTURE };
         let kind = match (build.kind_of(&request), is_misjudged) {
@@ -370,8 +368,8 @@ impl Workload {
     ) {
         let client = &mut self.clients[number];
         let Some((place, _)) = client.outstanding.remove(&completion.ticket) else { return };
-        let rest = client.rng.random_bool(options.rests);
-        let think = wait(&mut client.rng, if rest { options.session_expiry * 2 } else { options.think });
+        let rest = client.rng.random_bool(options.sessions.rests);
+        let think = wait(&mut client.rng, if rest { options.sessions.expiry * 2 } else { options.workload.think });
         client.next = client.next.max(at + think);
         if let Outcome::Ok(reply) = &completion.outcome {
             self.answered += 1;
@@ -382,13 +380,15 @@ impl Workload {
         // Refusals and lost replies must have a reason. Replies are compared with the log later.
         let is_wrong = match &completion.outcome {
             Outcome::Ok(_) | Outcome::ServiceError(_) | Outcome::NotExecuted(NotExecuted::Refused(_)) => {
-                len > options.request_max
+                len > options.limits.request_max
             }
             Outcome::ClusterReplaced => true,
-            Outcome::TooLarge { limit } => len <= options.request_max || *limit != options.request_max,
+            Outcome::TooLarge { limit } => len <= options.limits.request_max || *limit != options.limits.request_max,
             Outcome::ReplyGone => self.cache_bytes_min >= ENOUGH_FOR_ALL_REPLIES,
             // Another node may still order the request.
-            Outcome::NotExecuted(NotExecuted::Dropped) => options.mode != Mode::Unreplicated && !options.has_frontend(),
+            Outcome::NotExecuted(NotExecuted::Dropped) => {
+                options.cluster.mode != Mode::Unreplicated && !options.has_frontend()
+            }
             Outcome::Expired
             | Outcome::Unknown
             | Outcome::NotExecuted(NotExecuted::NeverSent | NotExecuted::Overloaded | NotExecuted::Key(_)) => false,

@@ -18,9 +18,9 @@ use hovercraft_core::{Limits, LogIndex, QueryContext, SessionEnd};
 use r2p2::client::Event;
 use r2p2::wire::MESSAGE_COST;
 
-use super::options::Options;
-use crate::check::executed::{Action, Call, Logs, Place, lock};
 use crate::checkers::{Result, Violation};
+use crate::swarm::options::Options;
+use crate::swarm::service::executed::{Action, Call, Logs, Place, lock};
 use crate::{Party, World};
 
 /// Total size of all service messages, in bytes, up to which the nodes have room for them. Up to
@@ -31,7 +31,7 @@ const LEASE_DRIFT_MAX: u32 = 1_000;
 
 /// All sessions of a run.
 #[derive(Debug, Default)]
-pub(super) struct Sessions {
+pub(crate) struct Sessions {
     all: BTreeMap<u64, Session>,
     /// The last call of the service that was checked.
     last: Option<(Place, QueryContext)>,
@@ -79,10 +79,12 @@ impl Sessions {
             self.called(*place, call)?;
             match call.action {
                 Action::SessionClosed(client, SessionEnd::Expired) => check_lease(options, world, client.0)?,
-                Action::SessionClosed(client, SessionEnd::Closed) if options.closes == 0.0 || options.abandons => {
+                Action::SessionClosed(client, SessionEnd::Closed)
+                    if options.sessions.closes == 0.0 || options.sessions.abandons =>
+                {
                     return Err(Violation::WrongSession { what: format!("{client} has not closed its session") });
                 }
-                Action::SessionOpened(client) if options.anonymous => {
+                Action::SessionOpened(client) if options.sessions.anonymous => {
                     return Err(Violation::WrongSession { what: format!("the service sees the anonymous {client}") });
                 }
                 _ => {}
@@ -93,7 +95,7 @@ impl Sessions {
             }
         }
         self.compare_with_table(world, !lock(log).skipped.is_empty())?;
-        for client in 0..options.clients + options.plain_clients {
+        for client in 0..options.clients.count() {
             for (_, session, event) in world.events_with_sessions(client) {
                 self.taken(session.unwrap_or_default(), &event, self.outdated.contains(&client))?;
             }
@@ -121,18 +123,18 @@ impl Sessions {
     }
 
     /// Returns the context of the last call of the service.
-    pub(super) fn last_context(&self) -> Option<QueryContext> {
+    pub(crate) fn last_context(&self) -> Option<QueryContext> {
         self.last.map(|(_, context)| context)
     }
 
     /// Returns the number of messages that the service has sent to a session.
-    pub(super) fn sent(&self, id: u64) -> usize {
+    pub(crate) fn sent(&self, id: u64) -> usize {
         self.all.get(&id).map_or(0, |session| session.sent.len())
     }
 
     /// Returns how many of the first `count` messages to session `id` its application has not taken
     /// yet. Returns 0 if the session has ended.
-    pub(super) fn lacks(&self, id: u64, count: usize) -> usize {
+    pub(crate) fn lacks(&self, id: u64, count: usize) -> usize {
         self.all.get(&id).filter(|session| !session.has_ended).map_or(0, |session| count.saturating_sub(session.taken))
     }
 
@@ -195,9 +197,13 @@ impl Sessions {
 /// documented.
 fn check_lease(options: &Options, world: &World, session: u64) -> Result {
     let faults = world.faults();
-    let are_clocks_good = options.drift_ppm_max <= LEASE_DRIFT_MAX && faults.clock_jumps + faults.clock_stalls == 0;
+    let are_clocks_good =
+        options.clocks.drift_ppm_max <= LEASE_DRIFT_MAX && faults.clock_jumps + faults.clock_stalls == 0;
     // With a wrong policy, a client takes direct reads for ordered ones.
-    if !are_clocks_good || options.policy.is_some() || options.own_expiry > Some(options.session_expiry) {
+    if !are_clocks_good
+        || options.clients.policy.is_some()
+        || options.sessions.own_expiry > Some(options.sessions.expiry)
+    {
         return Ok(());
     }
     for (number, client) in world.clients().enumerate().filter(|(_, client)| client.core().session() == Some(session)) {

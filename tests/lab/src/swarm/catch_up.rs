@@ -28,8 +28,8 @@ use rand::Rng;
 use simulator::checkers::Violation;
 use simulator::recording::RecordingConfig;
 use simulator::streams::stream;
-use simulator::swarm::budget::Meter;
-use simulator::swarm::random::Draw;
+use simulator::swarm::options::Draw;
+use simulator::swarm::phases::budget::Meter;
 use simulator::swarm::{Options, Verdict};
 use simulator::{NetworkConfig, Party, World, WorldConfig};
 
@@ -119,7 +119,7 @@ impl CatchUp {
         slot: &mut Option<World>,
     ) -> Verdict {
         // In mode `raft` a follower gets no entry without its body.
-        let is_spread = options.mode.is_spread();
+        let is_spread = options.cluster.mode.is_spread();
         let phase = Self {
             missed: if self.missed == Missed::Bodies && !is_spread { Missed::Entries } else { self.missed },
             ..*self
@@ -133,12 +133,13 @@ impl CatchUp {
 
     fn world(&self, options: &Options) -> WorldConfig {
         let mut config = WorldConfig::new(options.seed, 3);
-        (config.collect, config.unicast, config.seals) = (true, options.unicast, options.seals);
+        (config.collect, config.unicast, config.seals) = (true, options.network.unicast, options.security.seals);
         // The other phases check safety, which would cost more here than all else.
         config.checks = false;
         (config.loopback, config.network.in_order, config.client.congestion_control) = (false, true, false);
-        config.node.mode = if options.mode == Mode::Unreplicated { Mode::Hovercraft } else { options.mode };
-        (config.node.durable, config.aggregators) = (options.disk.is_some(), options.aggregators().min(1));
+        config.node.mode =
+            if options.cluster.mode == Mode::Unreplicated { Mode::Hovercraft } else { options.cluster.mode };
+        (config.node.durable, config.aggregators) = (options.disks.is_durable(), options.cluster.aggregators().min(1));
         if self.missed == Missed::Snapshot {
             config.node.limits.retention.entries_max = RETAINED_BEFORE_SNAPSHOT;
         } else if config.node.durable {

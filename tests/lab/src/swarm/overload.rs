@@ -22,7 +22,7 @@ use r2p2::wire::BUNDLE_MAX;
 use crate::overload::{Experiment, Flow, Measurement, Pace, SHORT, Setup};
 use simulator::checkers::Violation;
 use simulator::recording::RecordingConfig;
-use simulator::swarm::random::Draw;
+use simulator::swarm::options::Draw;
 use simulator::swarm::{Options, Verdict};
 
 /// Share of the simulated runs that have the overload phase. The phase takes as long as six runs
@@ -146,22 +146,23 @@ impl Overload {
     fn setup(&self, options: &Options) -> Setup {
         let mut setup = Setup::new(options.seed, self.clients, Duration::ZERO);
         (setup.client_distance, setup.follower_distance) = (self.client_distance, self.follower_distance);
-        let has_log = options.mode != Mode::Unreplicated;
+        let has_log = options.cluster.mode != Mode::Unreplicated;
         (setup.kind, setup.datagram_time) = (self.kind, Duration::ZERO);
         // In mode `raft` the first full link is that from the leader to its followers. No window
         // limits the bytes on it, so sessions may expire behind the bodies of ordered entries.
         let is_narrow = matches!(self.bottleneck, Bottleneck::Link { .. });
-        let mode = if is_narrow && options.mode == Mode::Raft { Mode::Hovercraft } else { options.mode };
+        let mode =
+            if is_narrow && options.cluster.mode == Mode::Raft { Mode::Hovercraft } else { options.cluster.mode };
         let world = &mut setup.world;
-        (world.checks, world.collect, world.unicast) = (true, true, options.unicast);
-        world.nodes = if has_log { options.nodes.min(3) } else { 1 };
+        (world.checks, world.collect, world.unicast) = (true, true, options.network.unicast);
+        world.nodes = if has_log { options.cluster.nodes.min(3) } else { 1 };
         if world.nodes == 1 {
             setup.follower_distance = Duration::ZERO;
         }
-        (world.node.mode, world.aggregators) = (mode, options.aggregators().min(1));
-        (world.node.durable, world.disk) = (options.disk.is_some(), options.disk.unwrap_or_default());
-        (world.client.give_up, world.client.direct_reads) = (GIVE_UP, options.direct_reads);
-        if options.bundles.is_some() {
+        (world.node.mode, world.aggregators) = (mode, options.cluster.aggregators().min(1));
+        (world.node.durable, world.disk) = (options.disks.is_durable(), options.disks.speed.unwrap_or_default());
+        (world.client.give_up, world.client.direct_reads) = (GIVE_UP, options.clients.direct_reads);
+        if options.clients.bundles.is_some() {
             world.client.bundle_max = BUNDLE_MAX.into();
         }
         world.client.orders_lone_reads = true;

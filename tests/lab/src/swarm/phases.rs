@@ -5,8 +5,8 @@ use rand::Rng;
 use simulator::checkers::Violation;
 use simulator::recording::{Recording, RecordingConfig};
 use simulator::streams::stream;
-use simulator::swarm::events::ErrorWatch;
-use simulator::swarm::random::Draw;
+use simulator::swarm::options::Draw;
+use simulator::swarm::phases::ErrorWatch;
 use simulator::swarm::{Case, FurtherPhases, Options, Report, Verdict};
 use simulator::{World, panics};
 

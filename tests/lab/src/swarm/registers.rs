@@ -100,11 +100,11 @@ pub fn check_of<M: StateMachine>(new: impl Fn() -> M + Send + Sync + 'static) ->
 
 /// Draws a request of a client. Every request is different.
 fn request(options: &Options, rng: &mut SmallRng, client: &mut SimulatedClient) -> Bytes {
-    let register = rng.random_range(0..options.registers);
+    let register = rng.random_range(0..options.workload.registers);
     let value = witness::unique(client);
     let last_seen = client.last_reply_bytes().and_then(|reply| decode_reply(reply)).unwrap_or(0);
-    let [get, set, cas, _] = options.mix;
-    let draw = rng.random_range(0..options.mix.iter().sum());
+    let [get, set, cas, _] = options.workload.mix;
+    let draw = rng.random_range(0..options.workload.mix.iter().sum());
     let key = |is_read: bool| if is_read || client.has_session() { register } else { UNCHECKED + register };
     let request = match draw {
         draw if draw < get => Request::Get(key(true)),
@@ -112,23 +112,23 @@ fn request(options: &Options, rng: &mut SmallRng, client: &mut SimulatedClient) 
         draw if draw < get + set + cas => Request::Cas(key(false), last_seen, value << 20),
         _ => Request::Add(key(false), rng.random_range(1..4)),
     };
-    let (large, oversized) = (rng.random_bool(options.large), rng.random_bool(options.oversized));
+    let (large, oversized) = (rng.random_bool(options.workload.large), rng.random_bool(options.workload.oversized));
     let len = match rng.random_range(1_500..3_000) {
         // As long as the nodes accept.
-        len if len % 16 == 0 => options.request_max,
-        len if len % 16 < 4 => len * options.request_max / 3_000,
+        len if len % 16 == 0 => options.limits.request_max,
+        len if len % 16 < 4 => len * options.limits.request_max / 3_000,
         len => len,
     };
     let len_min = match (oversized, large) {
-        (true, _) if client.has_session() => options.request_max + 1,
+        (true, _) if client.has_session() => options.limits.request_max + 1,
         (_, true) => len,
         (_, false) => 0,
     };
     // A worker without a log executes copies that the network has made. The parts of two long
     // replies may then be mixed, if their client has neither a session nor a key.
-    let is_bare = !client.has_session() && !options.seals;
-    let may_mix = is_bare && options.mode == Mode::Unreplicated && options.network.duplicate > 0.0;
-    let reply_len = if client.details().random_bool(options.long_replies) && !may_mix {
+    let is_bare = !client.has_session() && !options.security.seals;
+    let may_mix = is_bare && options.cluster.mode == Mode::Unreplicated && options.network.links.duplicate > 0.0;
+    let reply_len = if client.details().random_bool(options.workload.long_replies) && !may_mix {
         *REPLY_LENS.choose(client.details()).expect("the list is not empty")
     } else {
         REPLY_MIN
@@ -138,10 +138,13 @@ fn request(options: &Options, rng: &mut SmallRng, client: &mut SimulatedClient) 
     let witnessed = witness::draw_bits(options, client.details());
     // The operator skips entries only until all operations with a session have ended.
     let may_panic = options.panics() && client.has_session() && !matches!(request, Request::Get(_));
-    let is_chosen = || scramble(options.seed ^ value) as usize % (options.clients * options.operations) < PANICS_MEAN;
+    let is_chosen = || {
+        scramble(options.seed ^ value) as usize % (options.clients.with_sessions * options.workload.operations)
+            < PANICS_MEAN
+    };
     let panics = if may_panic && is_chosen() { PANICS } else { 0 };
-    let pads = if options.large_states { PADS } else { 0 };
-    let rows = if options.tables.is_some() { ROWS } else { 0 };
+    let pads = if options.service.large_states { PADS } else { 0 };
+    let rows = if options.service.tables.is_some() { ROWS } else { 0 };
     let newer = if options.upgrades() && client.details().random_bool(NEWER_SHARE) { NEWER } else { 0 };
     tagged(&request, len_min, reply_len, value | witnessed | panics | pads | newer | rows).into()
 }

@@ -26,12 +26,10 @@ use simulator::checkers::Violation;
 use simulator::recording::RecordingConfig;
 use simulator::registers::{Request, decode_reply};
 use simulator::streams::stream;
-use simulator::swarm::faults::Fault;
-use simulator::swarm::operator::Operator;
-use simulator::swarm::random::Draw;
-use simulator::swarm::recovery::{HEAL_BOUND, LOOK_EVERY};
+use simulator::swarm::operators::membership::Operator;
+use simulator::swarm::options::Draw;
 use simulator::swarm::terminal::UNLIMITED;
-use simulator::swarm::{FaultId, FaultKind, Options, Verdict};
+use simulator::swarm::{Fault, FaultId, FaultKind, HEAL_BOUND, LOOK_EVERY, Options, Verdict};
 use simulator::world::{Launch, Rotation};
 use simulator::{NetworkConfig, Party, Registers, World, WorldConfig};
 
@@ -82,11 +80,12 @@ impl Rekeying {
         let mut rng = stream(options.seed, "rekeying phase", 0);
         let mut config = WorldConfig::new(rng.random(), NODES);
         (config.collect, config.recording, config.seals) = (true, recording, true);
-        (config.clients, config.operators, config.aggregators) = (CLIENTS, 1, options.aggregators().min(1));
-        (config.unicast, config.loopback) = (options.unicast, false);
+        (config.clients, config.operators, config.aggregators) = (CLIENTS, 1, options.cluster.aggregators().min(1));
+        (config.unicast, config.loopback) = (options.network.unicast, false);
         (config.node.durable, config.node.sessionless_clients) = (self.is_durable, false);
         (config.client.needs_cluster, config.client.give_up) = (true, UNLIMITED);
-        config.node.mode = if options.mode == Mode::Unreplicated { Mode::Hovercraft } else { options.mode };
+        config.node.mode =
+            if options.cluster.mode == Mode::Unreplicated { Mode::Hovercraft } else { options.cluster.mode };
         if self.has_gateway {
             (config.gateway, config.client.unicast_after) = (Some(GatewayConfig::default()), AROUND_GATEWAY_AFTER);
             config.client.fan_out = Route::Group;

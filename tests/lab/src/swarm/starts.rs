@@ -28,11 +28,10 @@ use simulator::flight::message;
 use simulator::recording::RecordingConfig;
 use simulator::registers::{Request, decode_reply};
 use simulator::streams::stream;
-use simulator::swarm::operator::known_batch;
-use simulator::swarm::random::Draw;
-use simulator::swarm::recovery::LOOK_EVERY;
+use simulator::swarm::operators::membership::known_batch;
+use simulator::swarm::options::Draw;
 use simulator::swarm::terminal::{Purpose, Terminal};
-use simulator::swarm::{Options, Verdict};
+use simulator::swarm::{LOOK_EVERY, Options, Verdict};
 use simulator::world::{Launch, StoreDamage, request_address};
 use simulator::{Flight, Registers, World, WorldConfig};
 
@@ -97,8 +96,8 @@ impl Starts {
         let mut config = WorldConfig::new(rng.random(), self.nodes);
         (config.collect, config.recording, config.spares) = (true, recording, self.spares);
         (config.node.durable, config.operators, config.waits_for_init) = (self.is_durable, 1, true);
-        (config.unicast, config.loopback) = (options.unicast, false);
-        config.node.mode = if options.mode == Mode::Raft { Mode::Raft } else { Mode::Hovercraft };
+        (config.unicast, config.loopback) = (options.network.unicast, false);
+        config.node.mode = if options.cluster.mode == Mode::Raft { Mode::Raft } else { Mode::Hovercraft };
         (config.client.needs_cluster, config.client.give_up) = (true, Duration::from_secs(3600));
         let (delay_max, knows_first_only) = (Duration::from_millis(40), rng.random());
         config.launch = Launch { delay_max, knows_first_only, crashes: self.crashes, ..Launch::default() };

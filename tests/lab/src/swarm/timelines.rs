@@ -37,12 +37,11 @@ use super::ledger::{Audit, Ledger};
 use simulator::checkers::Violation;
 use simulator::recording::RecordingConfig;
 use simulator::streams::stream;
-use simulator::swarm::backups::is_exempt;
-use simulator::swarm::late_commands::LateCommands;
-use simulator::swarm::random::Draw;
-use simulator::swarm::recovery::LOOK_EVERY;
+use simulator::swarm::operators::backups::is_exempt;
+use simulator::swarm::operators::late_commands::LateCommands;
+use simulator::swarm::options::Draw;
 use simulator::swarm::terminal::{Purpose, Terminal, UNLIMITED};
-use simulator::swarm::{Options, Verdict};
+use simulator::swarm::{LOOK_EVERY, Options, Verdict};
 use simulator::world::{Launch, Restoration, SERVICE_NAME, client_address, peer_address, request_address};
 use simulator::{Flight, NetworkConfig, Party, World, WorldConfig};
 
@@ -107,16 +106,16 @@ impl Timelines {
         let mut rng = stream(options.seed, "history phase", 0);
         let mut config = WorldConfig::new(rng.random(), 3);
         (config.collect, config.recording, config.spares) = (true, recording, 1);
-        (config.clients, config.operators, config.seals) = (CLIENTS, 1, options.seals);
-        (config.unicast, config.loopback, config.storage) = (options.unicast, false, options.storage);
+        (config.clients, config.operators, config.seals) = (CLIENTS, 1, options.security.seals);
+        (config.unicast, config.loopback, config.storage) = (options.network.unicast, false, options.disks.storage);
         (config.node.durable, config.node.sessionless_clients) = (true, false);
-        if options.mode == Mode::Raft {
+        if options.cluster.mode == Mode::Raft {
             (config.node.mode, config.client.fan_out) = (Mode::Raft, Route::Sticky);
         }
         (config.client.needs_cluster, config.client.give_up) = (true, UNLIMITED);
         // Only a client that relies on its session learns of its end.
         config.client.session_expiry = Some(Duration::from_secs(60));
-        config.client.bundle_max = options.bundle_max();
+        config.client.bundle_max = options.clients.bundle_max();
         // No node runs before the clocks are set.
         config.launch = Launch::default();
         let mut phase = Phase::new(*self, slot.insert(World::new(config, Ledger::default)), rng);

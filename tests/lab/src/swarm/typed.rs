@@ -58,19 +58,19 @@ fn check_of<V: Version>() -> Check<Parallel<Counter<V>>, Valuewise> {
 /// Draws a request. Different clients use the same idempotency keys, and mostly send the same write
 /// with the same key.
 fn request<V: Version>(options: &Options, rng: &mut SmallRng, client: &mut SimulatedClient) -> Bytes {
-    let is_read = rng.random_range(0..=options.mix.iter().sum()) <= options.mix[0];
+    let is_read = rng.random_range(0..=options.workload.mix.iter().sum()) <= options.workload.mix[0];
     let class = if is_read { Class::Read } else { Class::Write };
     // A sessionless client would get no reply if its key belongs to another request.
     if !is_read && client.has_session() && rng.random_bool(KEYED_SHARE) {
         let key = rng.random_range(0..=client.sent() / 4);
         // With seals, the clients with odd numbers have keys of their own, and share nothing.
-        let owner = if options.seals && client.number() % 2 == 1 { client.number() as u64 } else { 0 };
+        let owner = if options.security.seals && client.number() % 2 == 1 { client.number() as u64 } else { 0 };
         let target = Target { register: owner << 32 | key, tag: rng.random_bool(0.1).into() };
         return with_key(&encode(&V::request(class, target, false)), &key.to_string());
     }
     let tag = witness::unique(client) | witness::draw_bits(options, client.details());
-    let tag = if options.tables.is_some() { tag | WRITES_ROW } else { tag };
-    let target = Target { register: rng.random_range(0..options.registers), tag };
+    let tag = if options.service.tables.is_some() { tag | WRITES_ROW } else { tag };
+    let target = Target { register: rng.random_range(0..options.workload.registers), tag };
     encode(&V::request(class, target, rng.random_bool(NEWER_SHARE)))
 }
 

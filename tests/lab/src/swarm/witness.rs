@@ -141,7 +141,8 @@ pub(super) fn across<S>(
 
 /// Draws the bits of a tag that concern a [`Witness`]. They are the upper two.
 pub(super) fn draw_bits(options: &Options, details: &mut SmallRng) -> u64 {
-    (if details.random_bool(options.reminders) { REMINDS } else { 0 }) | if options.panics() { LOSES_TIMERS } else { 0 }
+    (if details.random_bool(options.workload.reminders) { REMINDS } else { 0 })
+        | if options.panics() { LOSES_TIMERS } else { 0 }
 }
 
 /// Returns a number that no other request of the run has. It is below 2^32.

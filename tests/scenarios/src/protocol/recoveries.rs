@@ -5,7 +5,7 @@ use hovercraft_core::admin::{AdminCommand, MembersReport};
 use hovercraft_core::operator::OperatorError;
 use lab::Scenario;
 use simulator::Party;
-use simulator::swarm::late_commands::LateCommands;
+use simulator::swarm::operators::late_commands::LateCommands;
 use simulator::swarm::terminal::{Purpose, Terminal};
 use simulator::world::{Launch, request_address};
 

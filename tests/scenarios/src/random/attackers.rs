@@ -14,7 +14,7 @@ use lab::Scenario;
 use lab::scenario::Rule;
 use simulator::registers::Request::{Add, Get};
 use simulator::streams::stream;
-use simulator::swarm::forger::Forger;
+use simulator::swarm::faults::Forger;
 use simulator::world::{client_address, request_address};
 use simulator::{Party, World};
 

@@ -19,7 +19,7 @@ mod site;
 mod time;
 mod tolerance;
 
-use simulator::swarm::events::ErrorWatch;
+use simulator::swarm::phases::ErrorWatch;
 use site::Site;
 
 /// Number of seeds for each scenario.

@@ -55,7 +55,7 @@ impl OverrideArgs {
         }
         let wrong = |option: &'static str| move |why: String| Failure::usage(format!("{option}: {why}"));
         for name in &self.without {
-            overrides.leave_out(simulation, name).map_err(wrong("--without"))?;
+            overrides.leave_out(&simulation.features(), name).map_err(wrong("--without"))?;
         }
         for setting in &self.with {
             overrides.set(setting).map_err(wrong("--with"))?;

@@ -14,7 +14,7 @@ use r2p2_udp::Clock;
 use serde_json::{Value, json};
 use simulator::Simulation;
 use simulator::swarm::Case;
-use simulator::swarm::mutants::{self, Hunt};
+use simulator::swarm::search::mutants::{self, Hunt};
 
 use super::target::{Target, TargetArgs};
 

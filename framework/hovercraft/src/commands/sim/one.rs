@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use hovercraft_commands::output::{Failure, say};
 use simulator::swarm::Report;
-use simulator::swarm::shrink::run_again;
+use simulator::swarm::search::shrink::run_again;
 
 use super::departures::CaseArgs;
 use super::look::RecordingArgs;

@@ -5,8 +5,8 @@ use std::process::ExitCode;
 
 use hovercraft_commands::output::{grouped, say};
 use serde_json::{Map, Value, json};
-use simulator::swarm::shrink::Shrunk;
-use simulator::swarm::{Case, Report, Verdict, faults};
+use simulator::swarm::search::shrink::Shrunk;
+use simulator::swarm::{Case, Report, Verdict};
 
 use super::target::Target;
 
@@ -74,16 +74,16 @@ pub(super) fn tell_shrunk(target: Target<'_>, case: &Case, shrunk: &Shrunk) {
     say(target.simulation.describe(&shrunk.case));
     say(format!(
         "{} of {} faults, {} of {} clients, {} of {} nodes, {} of {} operations each, {:?} of {:?} fault time",
-        faults::schedule(&after).len(),
-        faults::schedule(&before).len(),
-        after.clients + after.plain_clients,
-        before.clients + before.plain_clients,
-        after.nodes,
-        before.nodes,
-        after.operations,
-        before.operations,
-        after.fault_time,
-        before.fault_time
+        after.faults().len(),
+        before.faults().len(),
+        after.clients.count(),
+        before.clients.count(),
+        after.cluster.nodes,
+        before.cluster.nodes,
+        after.workload.operations,
+        before.workload.operations,
+        after.schedule.fault_time,
+        before.schedule.fault_time
     ));
     say(&report.verdict);
     say(format!("replay with: {}", target.replay_command(&shrunk.case)));

@@ -6,7 +6,7 @@ use std::time::Duration;
 use hovercraft_commands::output::{tell, tell_progress};
 use r2p2::Instant;
 use r2p2_udp::Clock;
-use simulator::swarm::shrink::{Shrunk, shrink_simulation};
+use simulator::swarm::search::shrink::{Shrunk, shrink_simulation};
 use simulator::swarm::{Case, Report};
 
 use super::target::Target;

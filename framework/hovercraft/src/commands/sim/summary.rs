@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use simulator::check::Exercised;
 use simulator::flight::KINDS;
 use simulator::swarm::Report;
-use simulator::swarm::coverage::STATES;
+use simulator::swarm::search::coverage::STATES;
 
 use super::report;
 
@@ -157,7 +157,8 @@ mod tests {
 
     #[test]
     fn totals_include_every_run() {
-        let seed = (0..).map(|number| swarm::seed_of(1, number)).find(|seed| swarm::Options::draw(*seed).nodes >= 3);
+        let seed =
+            (0..).map(|number| swarm::seed_of(1, number)).find(|seed| swarm::Options::draw(*seed).cluster.nodes >= 3);
         let report = crate::commands::sim::target::registers()
             .run(&swarm::Case::of(seed.expect("some seed draws three nodes or more")));
         let mut summary = Summary::default();

@@ -79,7 +79,7 @@ impl<'a> Target<'a> {
     /// Returns the command that repeats a run.
     pub(super) fn replay_command(&self, case: &Case) -> String {
         let app = self.app.map(|app| format!("--app {app} ")).unwrap_or_default();
-        let command = format!("{} sim replay {app}{}", program_name(), case.arguments(self.simulation));
+        let command = format!("{} sim replay {app}{}", program_name(), self.simulation.arguments(case));
         #[cfg(feature = "mutations")]
         if let Some(mutation) = hovercraft_core::mutation::active() {
             return format!("{command} --mutation {mutation}");

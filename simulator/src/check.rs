@@ -60,17 +60,6 @@
 //! may succeed when it is repeated with the same seed. The simulator repeats each run several times
 //! while it looks for a smaller one, and reports the log that shows the difference.
 
-pub(crate) mod executed;
-mod exercised;
-mod explain;
-pub(crate) mod judge;
-pub(crate) mod observed;
-pub(crate) mod operation;
-pub(crate) mod plan;
-mod replay;
-mod shortest;
-mod simulation;
-
 use std::collections::BTreeMap;
 use std::fmt;
 use std::marker::PhantomData;
@@ -83,21 +72,19 @@ use history::linearizability::{self, Model, Verdict as Linearizability};
 use r2p2::client::{Kind as RequestKind, Outcome};
 use rand::rngs::SmallRng;
 
-pub use executed::{CallResult, Executed};
-pub use exercised::Exercised;
 pub use history::subject::{Subject, Value};
 pub use hovercraft_core::service::{Bytewise, Valuewise};
-pub use observed::PLANNED_PANIC;
-pub use plan::SimulatedClient;
-pub use simulation::Simulation;
 
-use operation::Operation;
-use plan::{Build, Generator, Invariant, Plan, Texts};
+pub use crate::swarm::service::executed::{CallResult, Executed};
+pub use crate::swarm::service::exercised::Exercised;
+pub use crate::swarm::service::observed::PLANNED_PANIC;
+pub use crate::swarm::service::plan::SimulatedClient;
+pub use crate::swarm::simulation::Simulation;
 
 use crate::checkers::Violation;
-use crate::swarm::Schemas;
-use crate::swarm::options::Options;
-use crate::swarm::verdict::Verdict;
+use crate::swarm::service::operation::Operation;
+use crate::swarm::service::plan::{Generator, Invariant, Plan};
+use crate::swarm::{Options, Schemas, Verdict};
 
 /// Tests a service in simulated clusters. `new` creates its initial state, which must be the same
 /// on every node.
@@ -107,43 +94,7 @@ pub fn check<S, Kind>(new: impl Fn() -> S + Send + Sync + 'static) -> Check<S, K
 where
     S: Subject<Kind>,
 {
-    let texts = Texts {
-        request: S::request_text,
-        reply: S::reply_text,
-        event: S::event_text,
-        state: S::state_value,
-        reply_value: S::reply_value,
-        event_value: S::event_value,
-    };
-    let new = Build {
-        new: Arc::new(move || new().into_state_machine().into()),
-        traced: Arc::default(),
-        decodes: S::IS_TYPED.then_some(|request| S::request(request).is_some()),
-        draw: draw::<S, Kind>,
-        clients: None,
-        invariants: Vec::new(),
-        texts,
-    };
-    let plan = Plan {
-        new,
-        old: None,
-        probe: None,
-        models: Vec::new(),
-        is_deterministic: false,
-        has_oversized: true,
-        has_sessionless_writes: true,
-        audit: |_| None,
-        typed: Vec::new(),
-    };
-    Check { plan, seed: 1, kind: PhantomData }
-}
-
-/// Generates a random encoded request, for tests that have no request generator of their own.
-fn draw<S: Subject<Kind>, Kind>(rng: &mut SmallRng) -> Bytes {
-    let drawn = S::draw(rng);
-    S::encode(drawn.unwrap_or_else(|error| {
-        panic!("requests cannot be drawn at random: {error}. Draw them with `.requests(|rng, client| …)`")
-    }))
+    Check { plan: Plan::of::<S, Kind>(new), seed: 1, kind: PhantomData }
 }
 
 /// A test of a service in simulated clusters, see [`check`].

@@ -1,0 +1,21 @@
+//! The faults of a run.
+//!
+//! The `injector` starts and ends each fault of the [schedule](super::Options::faults). The other
+//! modules implement the kinds that need more than a few lines.
+
+pub(super) mod damage;
+mod forger;
+pub(super) mod injector;
+mod intruder;
+mod lasting;
+pub(super) mod leaps;
+pub(super) mod neighbour;
+mod partitions;
+mod paths;
+mod seals;
+mod service;
+mod stragglers;
+mod tails;
+mod traps;
+
+pub use forger::Forger;

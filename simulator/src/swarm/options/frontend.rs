@@ -1,0 +1,113 @@
+//! Options of the gateway or router.
+
+use std::fmt;
+use std::time::Duration;
+
+use hovercraft_core::Mode;
+use hovercraft_core::client::AROUND_GATEWAY_AFTER;
+use hovercraft_multicast::gateway::GatewayConfig;
+use hovercraft_multicast::router::{Choice, RouterConfig};
+use r2p2::client::Route;
+use r2p2::wire::Policy;
+
+use super::cluster::is_routed;
+use super::random::Draw;
+use crate::WorldConfig;
+
+/// Time after which a client of a router gives up. Lost datagrams are not retransmitted there.
+const ROUTED_GIVE_UP: Duration = Duration::from_secs(2);
+
+/// The gateway or router to which clients send, and its faults.
+#[derive(Clone, PartialEq, Debug)]
+pub struct FrontendOptions {
+    /// Settings of the gateway, if there is one.
+    pub gateway: Option<GatewayConfig>,
+    /// Settings of the router, used only in mode `unreplicated`; see
+    /// [`Options::router`](super::Options::router).
+    pub router: Option<RouterConfig>,
+    /// Whether the gateway or router crashes and restarts.
+    pub crashes: bool,
+    /// Whether the gateway or router is paused.
+    pub pauses: bool,
+    /// Whether the gateway or router is cut off from some nodes.
+    pub cuts: bool,
+}
+
+impl FrontendOptions {
+    pub(super) fn draw(draw: Draw) -> Self {
+        let has_gateway = draw.chance("gateway", 0.3);
+        let has_router = is_routed(draw) || draw.chance("router", 0.6);
+        Self {
+            gateway: has_gateway.then(|| GatewayConfig {
+                in_flight_max: *draw.pick("gateway in flight", &[1, 3, 10, 1024]),
+                credit_deadline: Duration::from_millis(*draw.pick("gateway credit", &[20, 100, 1_000])),
+                delay_target: draw.chance("gateway target", 0.3).then_some(Duration::from_millis(5)),
+                ..GatewayConfig::default()
+            }),
+            router: has_router.then(|| RouterConfig {
+                choice: *draw.pick("router choice", &CHOICES),
+                bound: draw.range("router bound", 1..=3),
+                credit_deadline: Duration::from_millis(*draw.pick("router credit", &[20, 100, 1_000])),
+                in_flight_max: *draw.pick("router in flight", &[2, 65_536, 65_536]),
+                waiting_max: *draw.pick("router waiting", &[2, 16_384, 16_384]),
+                waiting_age_max: Duration::from_millis(*draw.pick("router age", &[5, 100])),
+                ..RouterConfig::default()
+            }),
+            crashes: draw.chance("gateway crashes", 0.5),
+            pauses: draw.chance("gateway pauses", 0.3),
+            cuts: draw.chance("gateway cuts", 0.3),
+        }
+    }
+
+    /// Returns the router's settings, if a cluster in this mode has a router.
+    pub(super) fn router_in(&self, mode: Mode) -> Option<&RouterConfig> {
+        self.router.as_ref().filter(|_| mode == Mode::Unreplicated)
+    }
+
+    /// Adds the router or gateway, if there is one, and makes the clients send to it.
+    pub(super) fn configure(&self, config: &mut WorldConfig, mode: Mode) {
+        if let Some(router) = self.router_in(mode) {
+            config.router = Some(router.clone());
+            config.client.policy = Some(Policy::LoadBalanced);
+            config.client.give_up = ROUTED_GIVE_UP;
+        } else if let Some(gateway) = &self.gateway {
+            config.gateway = Some(gateway.clone());
+            config.client.unicast_after = AROUND_GATEWAY_AFTER;
+        } else {
+            return;
+        }
+
+        config.client.fan_out = Route::Group;
+        config.client.packet_max -= r2p2::FORWARDED_LEN;
+    }
+
+    pub(super) fn describe(&self, f: &mut fmt::Formatter<'_>, mode: Mode) -> fmt::Result {
+        let faults = format!("crashes {}, pauses {}, cuts {}", self.crashes, self.pauses, self.cuts);
+        if let Some(RouterConfig {
+            choice, bound, credit_deadline, in_flight_max, waiting_max, waiting_age_max, ..
+        }) = self.router_in(mode)
+        {
+            writeln!(
+                f,
+                "router     {choice:?}, at most {bound} requests per worker and {in_flight_max} in all, \
+                 {waiting_max} wait for {waiting_age_max:?}, credit deadline {credit_deadline:?}; {faults}"
+            )?;
+        } else if let Some(GatewayConfig { in_flight_max, credit_deadline, delay_target, .. }) = self.gateway {
+            writeln!(
+                f,
+                "gateway    at most {in_flight_max} requests in flight, credit deadline {credit_deadline:?}, delay \
+                 target {delay_target:?}; {faults}"
+            )?;
+        }
+        Ok(())
+    }
+}
+
+/// All strategies of routers, weighted by their probability. The default is the most frequent.
+const CHOICES: [Choice; 6] = {
+    let mut choices = [Choice::Jbsq; 6];
+    choices[3] = Choice::ShortestQueue;
+    choices[4] = Choice::RoundRobin;
+    choices[5] = Choice::Random;
+    choices
+};

@@ -1,0 +1,16 @@
+//! The service under test, and the checks that need no model of it.
+//!
+//! A `plan` describes the service in terms of bytes. Each replica is `observed`, and records its
+//! calls in a shared log (`executed`). After the run, the `judge` compares that log with what the
+//! clients have seen, and with a `replay` on new copies of the service.
+
+pub(super) mod age;
+pub(crate) mod executed;
+pub(crate) mod exercised;
+mod explain;
+pub(super) mod judge;
+pub(crate) mod observed;
+pub(crate) mod operation;
+pub(crate) mod plan;
+mod replay;
+mod shortest;
