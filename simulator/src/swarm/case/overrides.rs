@@ -1,0 +1,401 @@
+//! Changes to the options that a seed draws. They restrict a swarm, or make a failing run smaller.
+//!
+//! Two tables define all changes: [`FEATURES`] lists what can be left out, and [`QUANTITIES`] what
+//! can be set. A new line there makes an option available to the command line, to replay commands
+//! and to the shrinker. [Further phases](crate::swarm::FurtherPhases) bring features of their own.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::time::Duration;
+
+use hovercraft_core::Mode;
+
+use crate::NetworkConfig;
+use crate::swarm::options::{ENOUGH_FOR_ALL_REPLIES, FaultId, Options};
+use crate::world::ExitDetectionConfig;
+
+/// A feature that can be left out of a run.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Feature {
+    /// Name on the command line.
+    pub(crate) name: &'static str,
+    leave_out: fn(&mut Options),
+}
+
+const fn feature(name: &'static str, leave_out: fn(&mut Options)) -> Feature {
+    Feature { name, leave_out }
+}
+
+/// All features that can be left out of a run.
+pub(crate) const FEATURES: &[Feature] = &[
+    feature("splits", |o| o.partitions.splits = false),
+    feature("one-way", |o| o.partitions.one_way = false),
+    feature("partial", |o| o.partitions.partial = false),
+    feature("isolations", |o| o.partitions.isolations = false),
+    feature("stragglers", |o| o.network.stragglers = false),
+    feature("loopback", |o| o.network.loopback = false),
+    feature("pauses", |o| o.processes.pauses = false),
+    feature("kills", |o| o.processes.kills = 0),
+    feature("unreliable-ends", |o| o.processes.ends = ExitDetectionConfig::default()),
+    feature("breaks", |o| o.processes.breaks = false),
+    feature("joins", |o| o.operator.joins = false),
+    feature("leaves", |o| o.operator.leaves = false),
+    feature("replaces", |o| o.operator.replaces = false),
+    feature("transfers", |o| o.operator.transfers = false),
+    feature("restarts", |o| o.operator.restarts = false),
+    feature("backups", |o| o.operator.backups = false),
+    feature("rollbacks", |o| o.disks.rollbacks = false),
+    feature("late-starts", |o| o.processes.late_starts = false),
+    feature("launch-crashes", |o| o.processes.launch_crashes = 0.0),
+    feature("settings", |o| o.operator.settings = false),
+    feature("upgrades", |o| o.upgrade.is_wanted = false),
+    feature("downgrades", |o| o.upgrade.downgrades = false),
+    feature("holds", |o| o.upgrade.holds = false),
+    feature("upgrade-at-once", |o| o.upgrade.at_once = false),
+    feature("cluster-ids", |o| o.cluster.cluster_ids = false),
+    feature("neighbour", |o| o.cluster.neighbour = false),
+    feature("slow-services", |o| o.service.slowdowns = false),
+    feature("wrong-dates", |o| o.clocks.wrong_dates = false),
+    feature("small-buffers", |o| o.limits.small_buffers = false),
+    feature("large-states", |o| o.service.large_states = false),
+    feature("schemas", |o| o.service.schemas = None),
+    feature("panics", |o| o.service.panics = false),
+    feature("damaged-state", |o| o.service.damaged_state = false),
+    feature("laggards", |o| o.partitions.laggards = false),
+    feature("snapshot-commands", |o| o.operator.snapshot_commands = false),
+    feature("intruder", |o| o.security.intruder = false),
+    feature("anonymous", |o| o.sessions.anonymous = false),
+    feature("abandons", |o| o.sessions.abandons = false),
+    feature("small-windows", |o| o.limits.small_windows = false),
+    feature("few-rids", |o| o.clients.few_rids = None),
+    feature("slow-steps", |o| o.processes.slow_steps = false),
+    feature("outages", |o| o.partitions.outage = None),
+    feature("tails", |o| o.partitions.tails = false),
+    feature("power-losses", |o| o.disks.power_losses = false),
+    feature("vote-rot", |o| o.disks.vote_rot = false),
+    feature("batches", |o| o.network.turn = None),
+    feature("closes", |o| o.sessions.closes = 0.0),
+    feature("keep-alives", |o| o.sessions.own_expiry = None),
+    feature("reminders", |o| o.workload.reminders = 0.0),
+    feature("aggregator", |o| {
+        if o.cluster.mode == Mode::HovercraftPlusPlus {
+            o.cluster.mode = Mode::Hovercraft;
+        }
+    }),
+    feature("aggregator-crashes", |o| o.aggregator.crashes = false),
+    feature("aggregator-pauses", |o| o.aggregator.pauses = false),
+    feature("aggregator-cuts", |o| o.aggregator.cuts = false),
+    feature("aggregator-twins", |o| o.aggregator.twins = false),
+    feature("gateway", |o| o.frontend.gateway = None),
+    feature("router", |o| {
+        o.frontend.router = None;
+        o.set_mode(o.cluster.mode);
+    }),
+    feature("keys", |o| o.security.keys = false),
+    feature("seals", |o| o.security.seals = false),
+    feature("replays", |o| o.security.replays = false),
+    feature("protector-clocks", |o| o.security.protector_clocks = false),
+    feature("key-reloads", |o| o.security.key_reloads = false),
+    feature("forgeries", |o| o.security.forgeries = false),
+    feature("moves", |o| o.network.moves = false),
+    feature("multicast-failures", |o| o.network.multicast_failures = false),
+    feature("nats", |o| o.network.nats = false),
+    feature("imposters", |o| o.security.imposters = 0.0),
+    feature("gateway-crashes", |o| o.frontend.crashes = false),
+    feature("gateway-pauses", |o| o.frontend.pauses = false),
+    feature("gateway-cuts", |o| o.frontend.cuts = false),
+    feature("unicast", |o| o.network.unicast = false),
+    feature("drift", |o| o.clocks.drift_ppm_max = 0),
+    feature("jumps", |o| o.clocks.jump_max = Duration::ZERO),
+    feature("leaps", |o| o.clocks.leaps = false),
+    feature("final-leaps", |o| o.ending.final_leaps = false),
+    feature("late-commands", |o| o.operator.late_commands = false),
+    feature("stalls", |o| o.clocks.stall_max = Duration::ZERO),
+    feature("disks", |o| o.disks.speed = None),
+    feature("crashes", |o| o.processes.crashes = false),
+    feature("file-crashes", |o| o.disks.file_crashes = false),
+    feature("install-crashes", |o| o.disks.install_crashes = false),
+    feature("start-crashes", |o| o.disks.storage.start_crashes = false),
+    feature("small-segments", |o| o.disks.storage.segment_bytes = 1 << 20),
+    feature("small-disks", |o| o.disks.storage.is_small = false),
+    feature("durability-os", |o| o.disks.storage.syncs = true),
+    feature("overwrites-in-place", |o| o.disks.storage.overwrites_in_place = false),
+    feature("blackouts", |o| o.disks.blackouts = false),
+    feature("disk-faults", |o| o.disks.failures = false),
+    feature("slow-disks", |o| o.disks.slowdowns = false),
+    feature("loss", |o| o.network.links.loss = 0.0),
+    feature("duplicates", |o| o.network.links.duplicate = 0.0),
+    feature("corruption", |o| o.network.links.corrupt = 0.0),
+    feature("jitter", |o| o.network.links.latency = NetworkConfig::default().latency),
+    feature("spikes", |o| o.network.links.spikes = 0.0),
+    feature("reordering", |o| o.network.links.reorder = 0.0),
+    feature("bandwidth", |o| o.network.links.bandwidth = None),
+    feature("processing", |o| (o.network.links.processing, o.network.slow) = (Duration::ZERO, None)),
+    feature("small-sockets", |o| o.network.links.socket_max = NetworkConfig::default().socket_max),
+    feature("receiver-loss", |o| o.network.receiver_loss.fill(0.0)),
+    feature("deaf", |o| o.network.deaf = None),
+    feature("plain-clients", |o| o.clients.plain = 0),
+    feature("cancels", |o| o.workload.cancels = 0.0),
+    feature("large", |o| o.workload.large = 0.0),
+    feature("oversized", |o| o.workload.oversized = 0.0),
+    feature("long-replies", |o| o.workload.long_replies = 0.0),
+    feature("wrong-kinds", |o| (o.workload.wrong_kinds, o.clients.policy) = (0.0, None)),
+    feature("lasting", |o| o.schedule.lasting = None),
+    feature("steady-state", |o| o.ending.steady_state = false),
+    feature("idle", |o| o.ending.idle = false),
+    feature("distance", |o| o.network.distant = None),
+    feature("service-time", |o| o.service.time = Duration::ZERO),
+    feature("rests", |o| o.sessions.rests = 0.0),
+    feature("reads", |o| o.workload.mix[0] = 0),
+    feature("sets", |o| o.workload.mix[1] = 0),
+    feature("cas", |o| o.workload.mix[2] = 0),
+    feature("direct-reads", |o| o.clients.direct_reads = false),
+    feature("tables", |o| o.service.tables = None),
+    feature("bundles", |o| o.clients.bundles = None),
+    feature("session-limits", |o| {
+        let limits = hovercraft_core::session::SessionLimits::default();
+        (o.sessions.expiry, o.sessions.count_max) = (limits.session_expiry, limits.sessions_max);
+        o.sessions.reply_cache_bytes_max = ENOUGH_FOR_ALL_REPLIES;
+        o.sessions.seq_window = limits.seq_window;
+    }),
+    feature("short-log", |o| o.limits.retained_entries_max = hovercraft_core::Limits::default().retention.entries_max),
+    feature("snapshots", |o| o.limits.snapshot_after = hovercraft_core::Limits::default().snapshots.after_entries),
+    feature("small-limits", |o| {
+        let limits = hovercraft_core::Limits::default();
+        o.limits.replier_queue_max = limits.replier_queue_max;
+        o.limits.window_entries_max = limits.window_entries_max;
+        o.limits.batch_entries_max = limits.batch_entries_max;
+        o.limits.chunks_max = limits.snapshots.chunks_in_flight_max;
+        o.limits.held_entries_max = limits.snapshots.hold_entries_max;
+        o.limits.unordered_max = limits.unordered.count_max;
+        o.limits.order_age_max = hovercraft_core::Timing::default().order_age_max;
+        o.limits.fetches_max = limits.fetch.in_flight_max;
+    }),
+];
+
+/// Returns the names of all [`FEATURES`].
+pub(crate) fn feature_names() -> Vec<&'static str> {
+    FEATURES.iter().map(|feature| feature.name).collect()
+}
+
+/// A numeric option of a run.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Quantity {
+    /// Name on the command line.
+    pub(crate) name: &'static str,
+    /// Unit that follows the number; empty for a count.
+    pub(crate) unit: &'static str,
+    /// Minimum value.
+    pub(crate) least: u64,
+    /// Maximum value.
+    pub(crate) most: u64,
+    get: fn(&Options) -> u64,
+    set: fn(&mut Options, u64),
+}
+
+impl Quantity {
+    /// Returns the value in these options.
+    pub(crate) fn of(&self, options: &Options) -> u64 {
+        (self.get)(options)
+    }
+}
+
+/// All numeric options that can be set.
+pub(crate) const QUANTITIES: &[Quantity] = &[
+    Quantity {
+        name: "fault-time",
+        unit: "us",
+        least: 1_000,
+        most: 60_000_000,
+        get: |o| o.schedule.fault_time.as_micros() as u64,
+        set: |o, micros| o.schedule.fault_time = Duration::from_micros(micros),
+    },
+    count("operations", 1, 100_000, |o| o.workload.operations as u64, |o, n| o.workload.operations = n as usize),
+    count("clients", 1, 100, |o| o.clients.with_sessions as u64, |o, n| o.clients.with_sessions = n as usize),
+    count("nodes", 1, 9, |o| o.cluster.nodes.into(), |o, n| o.set_nodes(n as u16)),
+    count("spares", 0, 5, |o| o.cluster.spares.into(), |o, n| o.cluster.spares = n as u16),
+    count("pipeline", 1, 1_000, |o| o.workload.pipeline as u64, |o, n| o.workload.pipeline = n as usize),
+    count("registers", 1, 1_000, |o| o.workload.registers, |o, n| o.workload.registers = n),
+];
+
+const fn count(
+    name: &'static str,
+    least: u64,
+    most: u64,
+    get: fn(&Options) -> u64,
+    set: fn(&mut Options, u64),
+) -> Quantity {
+    Quantity { name, unit: "", least, most, get, set }
+}
+
+/// Changes to the options that a seed draws.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Overrides {
+    mode: Option<Mode>,
+    /// Names of the features that are left out.
+    without: BTreeSet<&'static str>,
+    /// Values that are set, by index into [`QUANTITIES`].
+    with: BTreeMap<usize, u64>,
+    faults: Option<BTreeSet<FaultId>>,
+}
+
+impl Overrides {
+    /// Sets the mode.
+    pub fn set_mode(&mut self, mode: Mode) {
+        self.mode = Some(mode);
+    }
+
+    /// Disables the feature `name`, which is one of the `known` features of the simulation. `all`
+    /// disables every feature, and `+name` enables that feature again.
+    ///
+    /// # Errors
+    /// There is no feature of this name.
+    pub fn leave_out(&mut self, known: &[&'static str], name: &str) -> Result<(), String> {
+        if name == "all" {
+            self.without.extend(known);
+            return Ok(());
+        }
+        let feature = known.iter().find(|known| **known == name.trim_start_matches('+'));
+        let feature =
+            feature.ok_or_else(|| format!("unknown feature '{name}'; use `all` or one of: {}", known.join(", ")))?;
+        _ = if name.starts_with('+') { self.without.remove(feature) } else { self.without.insert(feature) };
+        Ok(())
+    }
+
+    /// Returns whether the feature of this name is left out.
+    pub fn leaves_out(&self, name: &str) -> bool {
+        self.without.contains(name)
+    }
+
+    /// Sets a quantity, from `name=value`.
+    ///
+    /// # Errors
+    /// There is no quantity of this name, or the value is out of range.
+    pub fn set(&mut self, text: &str) -> Result<(), String> {
+        let (name, value) = text.split_once('=').ok_or_else(|| format!("expected name=value, not '{text}'"))?;
+        let at = QUANTITIES.iter().position(|quantity| quantity.name == name);
+        let names = || QUANTITIES.iter().map(|quantity| quantity.name).collect::<Vec<_>>().join(", ");
+        let at = at.ok_or_else(|| format!("unknown quantity '{name}'; use one of: {}", names()))?;
+        let Quantity { unit, least, most, .. } = QUANTITIES[at];
+        let parsed = if unit.is_empty() { value.parse().ok() } else { parse_micros(value) };
+        let value = parsed.filter(|value| (least..=most).contains(value));
+        self.with.insert(at, value.ok_or_else(|| format!("{name} must be from {least}{unit} to {most}{unit}"))?);
+        Ok(())
+    }
+
+    /// Adds a temporary fault to those that the run keeps. Once this is called, all other faults
+    /// are left out.
+    pub fn keep(&mut self, fault: FaultId) {
+        self.faults.get_or_insert_default().insert(fault);
+    }
+
+    /// Leaves out all temporary faults, except those that are kept by later calls.
+    pub fn keep_none(&mut self) {
+        self.faults = Some(BTreeSet::new());
+    }
+
+    /// Draws the options of a seed and applies these changes.
+    pub fn draw(&self, seed: u64) -> Options {
+        let mut options = Options::draw(seed);
+        for (&at, &value) in &self.with {
+            (QUANTITIES[at].set)(&mut options, value);
+        }
+        if let Some(mode) = self.mode {
+            options.set_mode(mode);
+        }
+        for feature in FEATURES.iter().filter(|feature| self.leaves_out(feature.name)) {
+            (feature.leave_out)(&mut options);
+        }
+        options.schedule.only = self.faults.clone();
+        options
+    }
+
+    /// Returns a copy of these overrides that also leaves out `feature`.
+    pub(crate) fn without(&self, feature: &'static str) -> Self {
+        let mut smaller = self.clone();
+        smaller.without.insert(feature);
+        smaller
+    }
+
+    /// Returns a copy of these overrides that leaves out no feature.
+    pub(crate) fn with_all_features(&self) -> Self {
+        Self { without: BTreeSet::new(), ..self.clone() }
+    }
+
+    /// Returns a copy of these overrides that sets a quantity to `value`. `quantity` is an index
+    /// into `QUANTITIES`.
+    pub(crate) fn with(&self, quantity: usize, value: u64) -> Self {
+        let mut smaller = self.clone();
+        smaller.with.insert(quantity, value);
+        smaller
+    }
+
+    /// Returns a copy of these overrides that keeps only these temporary faults.
+    pub(crate) fn only(&self, faults: BTreeSet<FaultId>) -> Self {
+        Self { faults: Some(faults), ..self.clone() }
+    }
+}
+
+impl fmt::Display for Overrides {
+    /// Formats the changes as command-line arguments, with a space before each.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Some(mode) = self.mode {
+            write!(f, " --mode {}", mode.name())?;
+        }
+        let list = |f: &mut fmt::Formatter<'_>, name, items: Vec<String>| {
+            if items.is_empty() { Ok(()) } else { write!(f, " --{name} {}", items.join(",")) }
+        };
+        list(f, "without", self.without.iter().map(ToString::to_string).collect())?;
+        let quantity =
+            |(at, value): (&usize, &u64)| format!("{}={value}{}", QUANTITIES[*at].name, QUANTITIES[*at].unit);
+        list(f, "with", self.with.iter().map(quantity).collect())?;
+        match &self.faults {
+            None => Ok(()),
+            Some(faults) if faults.is_empty() => write!(f, " --faults none"),
+            Some(faults) => list(f, "faults", faults.iter().map(ToString::to_string).collect()),
+        }
+    }
+}
+
+/// Parses a duration such as `120ms`. Returns microseconds.
+fn parse_micros(text: &str) -> Option<u64> {
+    let digits = text.find(|c: char| !c.is_ascii_digit())?;
+    let (number, unit) = text.split_at(digits);
+    let unit = match unit {
+        "us" => 1,
+        "ms" => 1_000,
+        "s" => 1_000_000,
+        _ => return None,
+    };
+    number.parse::<u64>().ok()?.checked_mul(unit)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_quantity_changes_some_run() {
+        let none = Overrides::default();
+        for (at, quantity) in QUANTITIES.iter().enumerate() {
+            for seed in 0..50 {
+                let smaller = none.with(at, quantity.least).draw(seed);
+                assert_eq!(quantity.of(&smaller), quantity.least, "{}", quantity.name);
+            }
+        }
+    }
+
+    #[test]
+    fn options_of_a_smaller_cluster_refer_only_to_its_nodes() {
+        let mut overrides = Overrides::default();
+        overrides.set("nodes=2").unwrap();
+        for seed in 0..200 {
+            let options = overrides.draw(seed);
+            assert!(options.processes.kills == 0 && options.network.deaf.is_none_or(|id| id <= options.cluster.nodes));
+            assert_eq!(options.network.receiver_loss.len(), usize::from(options.cluster.nodes));
+        }
+        overrides.set_mode(Mode::Unreplicated);
+        overrides.leave_out(&feature_names(), "router").unwrap();
+        assert_eq!(overrides.draw(1).cluster.nodes, 1);
+    }
+}

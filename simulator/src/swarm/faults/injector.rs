@@ -1,0 +1,648 @@
+//! Injection of the faults that the options describe.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use r2p2::Instant;
+use rand::rngs::SmallRng;
+use rand::{Rng, SeedableRng};
+
+use super::damage;
+use super::forger::Forger;
+use super::partitions::{
+    aggregator_pairs, around_leader, around_leader_and_clients, around_minority, between_all, gateway_pairs, pairs,
+    sides, with_operators,
+};
+use super::paths::PathFaults;
+use super::seals::{self, SealFaults};
+use super::service::ServiceFaults;
+use super::stragglers::Stragglers;
+use super::tails::Tail;
+use super::traps::Traps;
+use super::{intruder, lasting, leaps};
+use crate::streams::stream;
+use crate::swarm::operators::backups::Backups;
+use crate::swarm::operators::disk_space::{self, Supervisor};
+use crate::swarm::operators::late_commands::{self, LateCommands};
+use crate::swarm::operators::membership::Operator;
+use crate::swarm::operators::rollout::Rollout;
+use crate::swarm::operators::settings;
+use crate::swarm::options::{Fault, FaultId, FaultKind, Options, RETAINED_MAX};
+use crate::world::{DiskConfig, DiskFault, DiskTrap, Squeeze, Step};
+use crate::{NetworkConfig, Party, World};
+
+/// Exclusive upper bound on the number of outputs after which a node crashes.
+const OUTPUTS_MAX: u32 = 60;
+/// Share of the snapshot chunks that are lost in a run with lagging followers, so that their
+/// snapshot transfers overlap.
+const CHUNK_LOSS: f64 = 0.4;
+/// Maximum error of a time of day, in nanoseconds.
+const DATE_ERROR_MAX: i64 = 5_000_000_000;
+
+/// Maximum delay that a `SlowStep` fault adds to a snapshot or journal step.
+const STEP_DELAY_MAX: Duration = Duration::from_millis(300);
+/// The steps that a `SlowStep` fault can delay. Likelier ones are listed twice. `None` stands for
+/// the start of a node.
+const STEPS: [Option<Step>; 10] = {
+    use Step::{Checkpoint, Install, Read, ReadJournal, Receive, Seal, Take};
+    [
+        None,
+        Some(Take),
+        Some(Checkpoint),
+        Some(Read),
+        Some(Receive),
+        Some(Seal),
+        Some(Seal),
+        Some(Install),
+        Some(Install),
+        Some(ReadJournal),
+    ]
+};
+
+/// Starts and ends faults when they are due.
+#[derive(Debug, Default)]
+pub(crate) struct Injector {
+    /// Pending starts and ends, in order. The number distinguishes those at the same time.
+    due: BTreeMap<(Instant, u64), FaultChange>,
+    changes: u64,
+    /// Pairs (from, to) that each active partition cuts off.
+    cuts: BTreeMap<FaultId, Vec<(Party, Party)>>,
+    /// For each paused node: the fault that has paused it.
+    paused: BTreeMap<u16, FaultId>,
+    operator: Operator,
+    rollout: Option<Rollout>,
+    backups: Backups,
+    /// Nodes that restart when a fault ends.
+    down: BTreeMap<FaultId, Vec<u16>>,
+    forger: Forger,
+    late_commands: LateCommands,
+    /// For each active fault that slows a service or fills a snapshot store: the affected node.
+    impaired: BTreeMap<FaultId, u16>,
+    paths: PathFaults,
+    seals: SealFaults,
+    stragglers: Stragglers,
+    traps: Traps,
+    supervisor: Supervisor,
+    service: ServiceFaults,
+    /// End of the fault phase.
+    end: Instant,
+    /// Whether the clients have yet to send the burst of a [`FaultKind::Tail`].
+    wants_burst: bool,
+}
+
+/// Time allowed for a follower to store the clients' burst in a [`FaultKind::Tail`], before that
+/// follower is paused.
+const TAIL_STORED_WITHIN: Duration = Duration::from_millis(5);
+
+/// Start or end of a fault.
+#[derive(Clone, Copy, Debug)]
+enum FaultChange {
+    Start(Fault),
+    /// Pauses this node until the end of this fault, which has already begun.
+    Pause(FaultId, u16),
+    /// Lets the clients cross the partition of this fault, and makes them send a burst.
+    FreeClients(FaultId),
+    /// Reconnects the nodes of this fault, but not the clients, once only a snapshot can replace the
+    /// tail. It repeats every tick until then.
+    ReplaceTail(FaultId, Tail),
+    End(FaultId),
+}
+
+impl Injector {
+    /// Applies the faults that last for the whole fault phase, and schedules the others.
+    pub(crate) fn new(options: &Options, world: &mut World) -> Self {
+        lasting_rules(options, world);
+        if let Some((slow, processing)) = options.network.slow {
+            world.host_mut(slow).settings_mut().processing = Some(processing);
+        }
+        if let Some((distant, one_way)) = options.network.distant {
+            world.set_distance(Party::Node(distant), one_way);
+        }
+        (1..=world.hosts()).for_each(|id| world.host_mut(id).settings_mut().service_time = options.time_of_service());
+        let mut injector =
+            Self { operator: Operator::new(options), rollout: Rollout::new(options, world), ..Self::default() };
+        world.impersonate(options.security.imposters);
+        if options.security.forgeries {
+            injector.forger.listen(world);
+        }
+        injector.end = world.now() + options.schedule.fault_time;
+        for fault in options.faults() {
+            if fault.id.kind == FaultKind::Outage {
+                injector.end = injector.end.max(world.now() + fault.at + fault.lasts);
+            }
+            injector.schedule(world.now() + fault.at, FaultChange::Start(fault));
+        }
+        injector
+    }
+
+    /// Returns the end of the fault phase. Only an outage extends the phase beyond `fault_time`.
+    pub(crate) fn end(&self) -> Instant {
+        self.end
+    }
+
+    /// Returns whether a `Tail` fault has begun since the last call, so that all clients must send
+    /// a burst of requests.
+    pub(crate) fn take_burst(&mut self) -> bool {
+        std::mem::take(&mut self.wants_burst)
+    }
+
+    /// Returns when the next fault starts or ends.
+    pub(crate) fn next(&self) -> Instant {
+        self.due.first_key_value().map_or(Instant::FAR_FUTURE, |((at, _), _)| *at)
+    }
+
+    /// Returns the nodes with a fault that never ends.
+    pub(crate) fn affected(&self) -> &BTreeSet<u16> {
+        &self.operator.affected
+    }
+
+    /// Describes the next membership change, backup, upgrade or repair that is not finished, if any.
+    pub(crate) fn unfinished(&self, world: &World) -> Option<String> {
+        self.traps
+            .unfinished()
+            .or_else(|| self.operator.unfinished(world))
+            .or_else(|| disk_space::unfinished(world, &self.operator))
+            .or_else(|| self.backups.unfinished())
+            .or_else(|| self.rollout.as_ref()?.unfinished(world))
+            .or_else(|| self.service.unfinished(world))
+    }
+
+    /// Starts and ends all faults that are due.
+    pub(crate) fn act(&mut self, options: &Options, world: &mut World) {
+        if let Some(rollout) = &mut self.rollout {
+            rollout.act(options, world, &mut self.operator);
+        }
+        self.operator.act(world);
+        self.backups.act(world);
+        self.stragglers.act(world);
+        self.late_commands.act(world);
+        self.traps.act(world, &self.operator);
+        self.supervisor.act(world, &self.operator);
+        self.service.act(options, world);
+        while self.next() <= world.now() {
+            match self.due.pop_first() {
+                Some((_, FaultChange::Start(fault))) => self.start_fault(options, world, fault),
+                Some((_, FaultChange::Pause(id, node))) => {
+                    if self.cuts.contains_key(&id) && world.node(node).is_some() && !self.paused.contains_key(&node) {
+                        self.paused.insert(node, id);
+                        world.pause(node);
+                    }
+                }
+                Some((_, FaultChange::FreeClients(id))) => {
+                    if let Some(pairs) = self.cuts.get_mut(&id) {
+                        pairs.retain(|(from, _)| matches!(from, Party::Node(_)));
+                        self.block(world);
+                        self.wants_burst = true;
+                    }
+                }
+                Some((_, FaultChange::ReplaceTail(id, tail))) => self.replace_tail(options, world, id, tail),
+                Some((_, FaultChange::End(id))) => self.end_fault(options, world, id),
+                None => return,
+            }
+        }
+    }
+
+    fn replace_tail(&mut self, options: &Options, world: &mut World, id: FaultId, tail: Tail) {
+        let Some(pairs) = self.cuts.get_mut(&id) else { return };
+        if !tail.compact_successor(world) {
+            self.schedule(world.now() + options.cluster.tick, FaultChange::ReplaceTail(id, tail));
+            return;
+        }
+
+        pairs.retain(|(from, _)| !matches!(from, Party::Node(_)));
+        self.block(world);
+        if options.processes.crashes {
+            world.host_mut(tail.leader).volume_mut().crash_at_install();
+        }
+    }
+
+    fn schedule(&mut self, at: Instant, change: FaultChange) {
+        self.changes += 1;
+        self.due.insert((at, self.changes), change);
+    }
+
+    fn start_fault(&mut self, options: &Options, world: &mut World, fault: Fault) {
+        self.inject(options, world, fault);
+        if !fault.lasts.is_zero() {
+            self.schedule(world.now() + fault.lasts, FaultChange::End(fault.id));
+        }
+    }
+
+    /// Injects a fault. Returns `None` if there is no suitable node to affect.
+    fn inject(&mut self, options: &Options, world: &mut World, fault: Fault) -> Option<()> {
+        let rng = &mut SmallRng::seed_from_u64(fault.seed);
+        match fault.id.kind {
+            FaultKind::Split => {
+                self.cut(world, fault.id, with_operators(sides(options, world.hosts(), rng, true), world, rng))
+            }
+            FaultKind::OneWay => {
+                self.cut(world, fault.id, with_operators(sides(options, world.hosts(), rng, false), world, rng))
+            }
+            FaultKind::Partial => self.cut(world, fault.id, with_operators(pairs(world.hosts(), rng), world, rng)),
+            FaultKind::Isolation => {
+                self.cut(world, fault.id, with_operators(around_leader(world, rng), world, rng));
+                if options.operator.leaves {
+                    // The next leader replaces this membership.
+                    self.operator.enqueue(Fault { id: FaultId { kind: FaultKind::Leave, ..fault.id }, ..fault });
+                }
+            }
+            FaultKind::Pause => {
+                let id = victim(world, rng).filter(|id| !self.paused.contains_key(id))?;
+                self.paused.insert(id, fault.id);
+                world.pause(id);
+            }
+            FaultKind::Kill => {
+                let spared = |id: &u16| !options.changes_members() || self.operator.can_spare(world, *id);
+                let id = victim(world, rng).filter(spared)?;
+                self.operator.mark_dead(id);
+                world.kill(id);
+            }
+            FaultKind::Break => {
+                let id = victim(world, rng)?;
+                for other in world.running().into_iter().filter(|other| *other != id) {
+                    if rng.random_bool(0.7) {
+                        world.break_connection(other, id);
+                    }
+                }
+            }
+            FaultKind::Jump => {
+                let party = clock_owner(options, world, rng)?;
+                world.jump_clock(party, up_to(options.clocks.jump_max, rng));
+            }
+            FaultKind::Leap => leaps::inject(world, rng),
+            FaultKind::LateCommand => {
+                let id = victim(world, rng)?;
+                self.late_commands.withhold_any(world, id, rng);
+                match rng.random_range(0..8) {
+                    0 => late_commands::recover_beside_leader(world, id),
+                    // This makes the command outdated within the same term.
+                    1 => settings::change_seed(world),
+                    2 | 3 => (1..=world.hosts()).for_each(|host| _ = late_commands::join_late(world, host)),
+                    _ => {}
+                }
+            }
+            FaultKind::Stall => {
+                let party = clock_owner(options, world, rng)?;
+                world.set_clock_back(party, up_to(options.clocks.stall_max, rng));
+            }
+            FaultKind::Crash => {
+                let id = victim(world, rng)?;
+                self.down.insert(fault.id, vec![id]);
+                if rng.random_bool(0.3) {
+                    world.resign(id);
+                }
+                world.host_mut(id).crash_after(rng.random_range(0..OUTPUTS_MAX));
+            }
+            FaultKind::FileCrash => Traps::crash_soon(victim(world, rng)?, world, rng),
+            FaultKind::InstallCrash => {
+                let pairs = self.traps.leave_behind(victim(world, rng)?, world);
+                self.cut(world, fault.id, pairs);
+            }
+            FaultKind::FailedSync => {
+                let id = victim(world, rng)?;
+                self.down.insert(fault.id, vec![id]);
+                world.host_mut(id).volume_mut().set_trap(DiskTrap::FailedSync);
+            }
+            FaultKind::Blackout => {
+                let all = world.running();
+                for id in &all {
+                    world.kill(*id);
+                    world.host_mut(*id).volume_mut().lose_power();
+                }
+                self.down.insert(fault.id, all);
+            }
+            FaultKind::DiskFull => self.break_disk(world, rng, fault.id, DiskFault::Full),
+            FaultKind::DiskFailure => self.break_disk(world, rng, fault.id, DiskFault::Broken),
+            FaultKind::SlowDisks => {
+                let latency = Duration::from_micros(rng.random_range(1_000..50_000));
+                if rng.random_bool(0.5) {
+                    world.set_disks(DiskConfig { latency, jitter: latency });
+                } else {
+                    // This disk hangs, or is only slower than the others.
+                    let id = victim(world, rng)?;
+                    let latency = if rng.random_bool(0.6) { latency * 100 } else { latency };
+                    world.host_mut(id).volume_mut().set_speed(DiskConfig { latency, jitter: Duration::ZERO });
+                }
+            }
+            FaultKind::Setting => {
+                settings::change(options, world, rng)?;
+                // The snapshot must lack the change, which is not committed yet.
+                if options.operator.snapshot_commands {
+                    ask_for_snapshots(world, rng);
+                }
+            }
+            FaultKind::DamagedState => self.service.damage(world, victim(world, rng)?),
+            FaultKind::Laggards => self.cut(world, fault.id, around_minority(world, rng)),
+            FaultKind::Intrusion => intruder::act(options, world, rng)?,
+            FaultKind::Snapshot => ask_for_snapshots(world, rng),
+            FaultKind::SlowService => {
+                let id = victim(world, rng)?;
+                self.impaired.insert(fault.id, id);
+                world.host_mut(id).settings_mut().service_delay = fault.lasts / (1 << rng.random_range(0..8));
+            }
+            FaultKind::SlowApplications => world.slow_applications(true),
+            FaultKind::SnapshotStoreFull => {
+                let id = victim(world, rng)?;
+                self.impaired.insert(fault.id, id);
+                world.host_mut(id).volume_mut().set_snapshot_store_full(true);
+            }
+            FaultKind::Squeeze => {
+                let id = victim(world, rng)?;
+                // Half of these last until the operator frees the space.
+                let until =
+                    if rng.random() { world.now() + fault.lasts.min(STEP_DELAY_MAX) } else { Instant::FAR_FUTURE };
+                let squeeze =
+                    if rng.random_ratio(1, 3) { Squeeze::Tight } else { Squeeze::Leaves(rng.random_range(0..56)) };
+                world.host_mut(id).volume_mut().squeeze(squeeze, until);
+                if squeeze == Squeeze::Tight {
+                    let others = (1..=world.hosts()).filter(|other| *other != id).map(Party::Node);
+                    self.cut(world, fault.id, others.map(|other| (other, Party::Node(id))).collect());
+                }
+            }
+            FaultKind::BitRot => damage::flip_bit(world, victim(world, rng)?, rng)?,
+            FaultKind::VoteRot if options.changes_members() && rng.random() => self.operator.enqueue(fault),
+            FaultKind::VoteRot => (1..=world.hosts())
+                .filter(|_| rng.random())
+                .for_each(|id| world.host_mut(id).volume_mut().rot_at_vote()),
+            FaultKind::LateReplies => {
+                let client = options.clients.plain + rng.random_range(0..options.clients.with_sessions);
+                self.stragglers.start_replies(world, fault.id, client);
+            }
+            FaultKind::SlowStep => match STEPS[rng.random_range(0..STEPS.len())] {
+                Some(step) => {
+                    // Late entries let the log catch up while a received snapshot is checked.
+                    if step == Step::Seal && options.network.stragglers {
+                        let id = victim(world, rng)?;
+                        self.stragglers.start(world, fault.id, id, rng);
+                    }
+                    for id in 1..=world.hosts() {
+                        world
+                            .host_mut(id)
+                            .volume_mut()
+                            .delay_next(step, up_to(STEP_DELAY_MAX.min(fault.lasts * 2), rng));
+                    }
+                }
+                None => {
+                    let id = victim(world, rng).filter(|id| world.is_durable() && !self.paused.contains_key(id))?;
+                    self.operator.restart(world, id);
+                    self.paused.insert(id, fault.id);
+                    world.pause(id);
+                    world.count("slow_starts");
+                }
+            },
+            FaultKind::Outage => {
+                self.cut(world, fault.id, between_all(world));
+                world.count("outages");
+                // Log time otherwise runs on until the leader resigns, and short sessions expire by
+                // then.
+                if let Some(leader) = world.leader().filter(|_| world.is_durable()) {
+                    self.operator.restart(world, leader);
+                }
+            }
+            FaultKind::Tail => {
+                let mut pairs = around_leader_and_clients(world, rng);
+                // This follower stores the tail and pauses. Its socket then has entries of both leaders.
+                let follower = rng.random_range(1..=world.hosts());
+                if options.cluster.nodes > 3 && world.leader() != Some(follower) && rng.random() {
+                    pairs.retain(|(from, to)| ![*from, *to].contains(&Party::Node(follower)));
+                    let pause_at = world.now() + (fault.lasts / 2).min(TAIL_STORED_WITHIN);
+                    self.schedule(pause_at, FaultChange::Pause(fault.id, follower));
+                }
+                self.cut(world, fault.id, pairs);
+                self.wants_burst = world.leader().is_some();
+                let compacts_early = world.is_durable() && options.log_entries_max() <= RETAINED_MAX;
+                if compacts_early && let Some(tail) = Tail::begin(world) {
+                    self.schedule(world.now() + options.cluster.tick, FaultChange::ReplaceTail(fault.id, tail));
+                } else if fault.id.number % 2 == 1 {
+                    self.schedule(world.now() + fault.lasts / 2, FaultChange::FreeClients(fault.id));
+                }
+            }
+            FaultKind::WrongDate => {
+                for id in 1..=world.hosts() {
+                    if rng.random_bool(0.5) {
+                        world.host_mut(id).settings_mut().time_of_day_error =
+                            rng.random_range(-DATE_ERROR_MAX..=DATE_ERROR_MAX);
+                    }
+                }
+            }
+            FaultKind::Forgery => self.forger.forge(world, options.security.keys, rng),
+            FaultKind::Replay => world.replay(rng),
+            FaultKind::ProtectorClock => self.seals.jump(world, fault.id, rng)?,
+            FaultKind::KeyReload => seals::reload(world, rng)?,
+            FaultKind::Move | FaultKind::NoMulticast | FaultKind::Nat => {
+                let id = victim(world, rng)?;
+                self.paths.start(options, world, fault.id, id, rng);
+            }
+            FaultKind::Straggler => {
+                let id = victim(world, rng)?;
+                self.stragglers.start(world, fault.id, id, rng);
+            }
+            FaultKind::Filter => {
+                let id = victim(world, rng)?;
+                self.stragglers.filter(world, fault.id, id, rng);
+            }
+            FaultKind::GatewayCrash => world.kill_gateway(),
+            FaultKind::GatewayPause => world.pause_gateway(),
+            FaultKind::GatewayCut => self.cut(world, fault.id, gateway_pairs(world.hosts(), rng)),
+            FaultKind::Join | FaultKind::Leave | FaultKind::Replace | FaultKind::Transfer | FaultKind::Rollback => {
+                self.operator.enqueue(fault);
+            }
+            FaultKind::Restart | FaultKind::PowerLoss => self.operator.enqueue(fault),
+            FaultKind::Backup => self.backups.begin(world, rng),
+            FaultKind::AggCrash => (0..world.aggregators()).for_each(|number| world.kill_aggregator(number)),
+            FaultKind::AggPause => {
+                world.pause_aggregator(0);
+                if rng.random_bool(0.5) {
+                    world.start_aggregator(1);
+                }
+            }
+            FaultKind::AggTwin => world.start_aggregator(1),
+            FaultKind::AggCut => {
+                let number = rng.random_range(0..world.aggregators());
+                self.cut(world, fault.id, aggregator_pairs(number, world.hosts(), rng));
+            }
+        }
+        Some(())
+    }
+
+    fn end_fault(&mut self, options: &Options, world: &mut World, id: FaultId) {
+        self.paths.end(world, id);
+        self.seals.end(world, id);
+        self.stragglers.end(world, id);
+        if self.cuts.remove(&id).is_some() {
+            self.block(world);
+        }
+        let freed: Vec<u16> = self.paused.iter().filter(|(_, by)| **by == id).map(|(node, _)| *node).collect();
+        for node in freed {
+            self.paused.remove(&node);
+            world.resume(node);
+        }
+        match id.kind {
+            FaultKind::SlowApplications => world.slow_applications(false),
+            FaultKind::AggCrash => world.start_aggregator(0),
+            FaultKind::AggPause => world.resume_aggregator(0),
+            FaultKind::AggTwin => world.kill_aggregator(1),
+            FaultKind::GatewayCrash => world.start_gateway(),
+            FaultKind::GatewayPause => world.resume_gateway(),
+            _ => {}
+        }
+        if let Some(node) = self.impaired.remove(&id) {
+            repair(world, node);
+        }
+        if id.kind == FaultKind::SlowDisks {
+            world.set_disks(options.disks.speed.unwrap_or_default());
+        }
+        for node in self.down.remove(&id).unwrap_or_default() {
+            world.set_disk_fault(node, None);
+            self.operator.restart(world, node);
+        }
+    }
+
+    /// Ends the temporary faults, restarts every node that may return, and begins the run's lasting
+    /// fault, if any. The delays of `SlowStep` faults remain.
+    pub(crate) fn heal(&mut self, options: &Options, world: &mut World) {
+        world.heal();
+        world.set_network(NetworkConfig::default());
+        world.let_clocks_run();
+        if options.processes.slow_steps {
+            world.slow_applications(false);
+        }
+        if let Some(disk) = options.disks.speed {
+            world.set_disks(disk);
+        }
+        self.operator.heal();
+        self.rollout.iter_mut().for_each(|rollout| rollout.heal(world));
+        self.due.clear();
+        if world.aggregators() > 0 {
+            world.resume_aggregator(0);
+            world.start_aggregator(0);
+            world.kill_aggregator(1);
+        }
+        world.resume_gateway();
+        world.start_gateway();
+        for id in 1..=world.hosts() {
+            let settings = world.host_mut(id).settings_mut();
+            (settings.processing, settings.service_time) = (None, Duration::ZERO);
+            world.set_distance(Party::Node(id), Duration::ZERO);
+            repair(world, id);
+            world.resume(id);
+            world.set_disk_fault(id, None);
+            world.host_mut(id).spare();
+            // A worker whose crash is still due may have told the router that it leaves. A real
+            // process always ends after that.
+            let is_stopping = options.router().is_some() && self.down.values().flatten().any(|down| *down == id);
+            // A background job of a store may have met a fault of the disk. The node stops for that
+            // only when it needs the result.
+            let has_failed = self.down.iter().any(|(fault, down)| {
+                matches!(fault.kind, FaultKind::DiskFull | FaultKind::DiskFailure | FaultKind::FailedSync)
+                    && down.contains(&id)
+            });
+            let is_down = (options.disks.is_durable() || options.router().is_some()) && world.node(id).is_none();
+            if is_down || is_stopping || has_failed {
+                self.operator.restart(world, id);
+            }
+        }
+        world.end_hangs();
+        (0..world.clients().count()).for_each(|client| world.set_nat(client, None));
+        if options.network.moves {
+            world.publish_addresses();
+        }
+        self.stragglers.heal(world);
+        self.traps.heal(world);
+        self.service.heal(world);
+        self.operator.affected = lasting::begin(options, world);
+        if !self.operator.affected.is_empty() {
+            // The operator may be unable to reach the leader.
+            self.backups.interrupt(world);
+        }
+    }
+
+    fn break_disk(&mut self, world: &mut World, rng: &mut SmallRng, id: FaultId, fault: DiskFault) {
+        if let Some(node) = victim(world, rng) {
+            self.down.insert(id, vec![node]);
+            world.set_disk_fault(node, Some(fault));
+        }
+    }
+
+    fn cut(&mut self, world: &mut World, id: FaultId, pairs: Vec<(Party, Party)>) {
+        self.cuts.insert(id, pairs);
+        self.block(world);
+    }
+
+    /// Blocks exactly the pairs that active partitions cut off.
+    fn block(&self, world: &mut World) {
+        world.reconnect();
+        for &(from, to) in self.cuts.values().flatten() {
+            world.block(from, to);
+        }
+    }
+}
+
+/// Removes the delays of `SlowStep` faults. They outlast the other faults, because most nodes need
+/// a snapshot only after those.
+pub(crate) fn end_slow_steps(options: &Options, world: &mut World) {
+    if options.processes.slow_steps {
+        (1..=world.hosts()).for_each(|id| world.host_mut(id).volume_mut().remove_delays());
+        world.end_hangs();
+    }
+}
+
+/// Ends the slow service and the full snapshot store of node `id`.
+fn repair(world: &mut World, id: u16) {
+    world.host_mut(id).settings_mut().service_delay = Duration::ZERO;
+    world.host_mut(id).volume_mut().set_snapshot_store_full(false);
+}
+
+/// Asks about half of the nodes for a snapshot.
+fn ask_for_snapshots(world: &mut World, rng: &mut SmallRng) {
+    for id in world.running() {
+        if rng.random() && !world.host(id).is_paused() {
+            world.take_snapshot(id);
+        }
+    }
+}
+
+/// Draws a running node. Half of the draws take the leader, if there is one; the others take any
+/// node.
+fn victim(world: &World, rng: &mut SmallRng) -> Option<u16> {
+    let leader = rng.random_bool(0.5);
+    let running = world.running();
+    let at = rng.random_range(0..running.len().max(1));
+    let anybody = running.get(at).copied();
+    if leader { world.leader().or(anybody) } else { anybody }
+}
+
+/// Draws the party whose clock a fault changes: usually a node, otherwise a client.
+fn clock_owner(options: &Options, world: &World, rng: &mut SmallRng) -> Option<Party> {
+    let clients = options.clients.count();
+    if rng.random_bool(0.2) {
+        return Some(Party::Client(rng.random_range(0..clients)));
+    }
+    victim(world, rng).map(Party::Node)
+}
+
+fn up_to(most: Duration, rng: &mut SmallRng) -> Duration {
+    Duration::from_nanos(rng.random_range(0..=most.as_nanos() as u64))
+}
+
+/// Installs the loss rules for the whole fault phase: extra loss at single nodes, loss of snapshot
+/// chunks, and a node that receives nothing from clients.
+fn lasting_rules(options: &Options, world: &mut World) {
+    for (at, &share) in options.network.receiver_loss.iter().enumerate() {
+        if share > 0.0 {
+            let id = at as u16 + 1;
+            let mut rng = stream(options.seed, "receiver loss", id.into());
+            let receiver = Party::Node(id);
+            world.lose_when(move |flight| flight.to == receiver && rng.random_bool(share));
+        }
+    }
+    if options.partitions.laggards {
+        let mut rng = stream(options.seed, "chunk loss", 0);
+        world.lose_when(move |flight| flight.what == "snapshot_chunk" && rng.random_bool(CHUNK_LOSS));
+    }
+    if let Some(deaf) = options.network.deaf {
+        world.lose_when(move |flight| {
+            flight.to == Party::Node(deaf) && matches!(flight.from, Party::Client(_) | Party::Gateway)
+        });
+    }
+}

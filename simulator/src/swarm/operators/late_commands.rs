@@ -1,0 +1,127 @@
+//! Commands of an operator that arrive after the cluster has moved on (protocol.md §7.10).
+//!
+//! Each is composed for the state that a node reports, and then withheld across elections, restarts
+//! and recoveries. It is delivered when it would do harm, and must have no effect.
+
+use hovercraft_core::admin::{AdminCommand, Applicant, Precondition, Setting};
+use hovercraft_core::membership::UNCLAIMED;
+use hovercraft_core::node::AdminRequest;
+use hovercraft_core::{Incarnation, LogIndex, MemberId, Node, NodeId};
+use r2p2::Address;
+use rand::Rng;
+use rand::rngs::SmallRng;
+
+use crate::World;
+use crate::checkers::Violation;
+
+/// Boot id of a process that has asked to join, and no longer runs.
+const FORMER_BOOT_ID: u64 = 0xdead;
+
+/// The commands that are being withheld.
+#[derive(Debug, Default)]
+pub struct LateCommands(Vec<Withheld>);
+
+#[derive(Debug)]
+struct Withheld {
+    node: u16,
+    command: AdminCommand,
+    seen: Precondition,
+}
+
+impl LateCommands {
+    /// Withholds `command`, for the current state of `node`. Does nothing if the node is down.
+    pub fn withhold(&mut self, world: &World, node: u16, command: AdminCommand) {
+        let seen = world.node(node).map(|node| node.members_report().precondition());
+        self.0.extend(seen.map(|seen| Withheld { node, command, seen }));
+    }
+
+    /// Withholds a random command to `node`.
+    pub(crate) fn withhold_any(&mut self, world: &World, node: u16, rng: &mut SmallRng) {
+        let other = rng.random_range(1..=world.hosts()).into();
+        let command = match rng.random_range(0..6) {
+            0 => AdminCommand::Remove(other),
+            1 => AdminCommand::Transfer(other),
+            2 => AdminCommand::Set(Setting { name: "timing.lease_wait_s".to_owned(), value: 999 }),
+            3 => AdminCommand::Hold(()),
+            _ => AdminCommand::Recover(node.into()),
+        };
+        self.withhold(world, node, command);
+    }
+
+    /// Delivers the commands that are outdated, and that their nodes would otherwise obey.
+    pub fn act(&mut self, world: &mut World) {
+        let due: Vec<_> = self.0.extract_if(.., |withheld| withheld.is_due(world)).collect();
+        for Withheld { node, command, seen } in due {
+            world.count("late_commands");
+            deliver(world, node, &command, seen);
+        }
+    }
+}
+
+impl Withheld {
+    fn is_due(&self, world: &World) -> bool {
+        let Some(node) = world.node(self.node).filter(|_| !world.host(self.node).is_paused()) else {
+            return false;
+        };
+        let raft = node.consensus();
+        let would_obey = match self.command {
+            AdminCommand::Recover(_) => raft.leader().is_none() && raft.membership().members.len() > 1,
+            _ => raft.is_leader() && raft.commit() == raft.log().last(),
+        };
+        would_obey && Precondition::new(node.cluster(), raft.term(), raft.log().config_index()) != self.seen
+    }
+}
+
+/// Sends `recover` to node `id` if that knows a leader. The precondition is current, so only the
+/// leader is a reason to refuse.
+pub(crate) fn recover_beside_leader(world: &mut World, id: u16) {
+    let Some(node) = world.node(id) else { return };
+    if node.consensus().leader().is_some() && !world.host(id).is_paused() {
+        let seen = node.members_report().precondition();
+        deliver(world, id, &AdminCommand::Recover(id.into()), seen);
+    }
+}
+
+/// Sends the leader a request to join from a process on host `id`, which predates the last
+/// incarnation of that node. That incarnation may be a member, or may have been removed since.
+pub(crate) fn join_late(world: &mut World, id: u16) -> Option<()> {
+    let leader = world.leader()?;
+    let node = world.node(leader)?;
+    let membership = node.consensus().membership();
+    let member = membership.of_node(NodeId(id)).map(|(member, _)| member);
+    // Any process may claim a member that an operator has announced.
+    if member.is_some_and(|member| membership.boot_ids.get(&member) == Some(&UNCLAIMED)) {
+        return None;
+    }
+
+    let last = member.map(MemberId::incarnation).or_else(|| membership.removed.get(&NodeId(id)).copied())?;
+    let applicant = Applicant {
+        boot_id: FORMER_BOOT_ID,
+        after: Incarnation(last.0.checked_sub(1)?),
+        ..Applicant::announced(NodeId(id), world.host(id).addresses(), false)
+    };
+    let seen = node.members_report().precondition();
+    deliver(world, leader, &AdminCommand::Add(applicant.into()), seen);
+    Some(())
+}
+
+/// Delivers a command to node `id`, and reports a violation if it has an effect.
+fn deliver(world: &mut World, id: u16, command: &AdminCommand, seen: Precondition) {
+    let from = Address::new([10, 9, 8, 8], 888);
+    let request = AdminRequest { from, rid: 1, key: None, nonce: None, body: command.encode_with(seen) };
+    let has_effect = world.call_node(id, |node, now| {
+        let before = traces_of_commands(node);
+        node.serve_admin(now, &request);
+        traces_of_commands(node) != before
+    });
+
+    if has_effect == Some(true) {
+        let what = format!("n{id} obeys {command:?}, which was sent for {seen:?}");
+        world.report(Violation::RecipeFails { what });
+    }
+}
+
+/// Returns values of which every withheld command would change one.
+fn traces_of_commands(node: &Node) -> (LogIndex, bool) {
+    (node.consensus().log().last(), node.consensus().is_transferring())
+}

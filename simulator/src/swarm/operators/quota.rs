@@ -1,0 +1,43 @@
+//! An operator who moves the quota around the size of the tables during faults (protocol.md §7.20).
+
+use std::time::Duration;
+
+use hovercraft_core::Mode;
+use r2p2::Instant;
+use rand::Rng;
+use rand::rngs::SmallRng;
+
+use crate::World;
+use crate::streams::stream;
+use crate::swarm::options::Options;
+
+/// Share of the suitable runs with tables that have this operator.
+const SHARE: f64 = 0.5;
+
+pub(crate) struct QuotaOperator {
+    rng: SmallRng,
+    next: Instant,
+}
+
+impl QuotaOperator {
+    /// Returns the operator, if the run has one.
+    pub(crate) fn start(options: &Options) -> Option<Self> {
+        let mut rng = stream(options.seed, "quota", 0);
+        // A sessionless client is not told of a refusal, which would look like a lost request.
+        let is_checkable = options.cluster.mode != Mode::Unreplicated && options.without_sessions() == 0;
+        let is_present = options.service.tables.is_some() && is_checkable && rng.random_bool(SHARE);
+        is_present.then_some(Self { rng, next: Instant::ZERO })
+    }
+
+    pub(crate) fn act(&mut self, world: &mut World) {
+        if world.now() < self.next {
+            return;
+        }
+        // The small quota is a few rows, so that deletes can get below it again.
+        let bytes = [None, Some(0), Some(self.rng.random_range(0..400))][self.rng.random_range(0..3)];
+        // There may be no leader, or it may be busy with another change.
+        if world.command(|node, now| node.set_quota(now, bytes)).is_ok() {
+            self.next = world.now() + Duration::from_millis(self.rng.random_range(10..200));
+        }
+    }
+}

@@ -1,0 +1,55 @@
+//! The random values from which the options of a seed are made.
+
+use std::time::Duration;
+
+use rand::Rng;
+use rand::distr::uniform::SampleRange;
+
+use crate::streams::stream;
+use crate::swarm::seeds::seed_for;
+
+/// Draws values by name, each from its own random stream.
+#[derive(Clone, Copy)]
+pub struct Draw(u64);
+
+impl Draw {
+    /// Creates the source of the options of a seed.
+    pub fn new(seed: u64) -> Self {
+        Self(seed)
+    }
+
+    /// Draws a value of a range.
+    pub fn range<T: rand::distr::uniform::SampleUniform, R: SampleRange<T>>(self, name: &str, range: R) -> T {
+        stream(seed_for(self.0, name), name, 0).random_range(range)
+    }
+
+    /// Draws `true` in this share of all seeds.
+    pub fn chance(self, name: &str, share: f64) -> bool {
+        stream(seed_for(self.0, name), name, 0).random_bool(share)
+    }
+
+    /// Draws one of the values.
+    pub fn pick<T>(self, name: &str, from: &'static [T]) -> &'static T {
+        &from[self.range(name, 0..from.len())]
+    }
+
+    /// Draws a duration from a range of microseconds.
+    pub fn micros(self, name: &str, range: std::ops::RangeInclusive<u64>) -> Duration {
+        Duration::from_micros(self.range(name, range))
+    }
+
+    /// Draws the rate of a fault: 0 for half of all seeds, and otherwise a value below `most`.
+    pub fn share(self, name: &str, most: f64) -> f64 {
+        self.share_of(name, 0, most)
+    }
+
+    pub(super) fn share_of(self, name: &str, number: u64, most: f64) -> f64 {
+        let mut rng = stream(seed_for(self.0, name), name, number);
+        if rng.random_bool(0.5) { rng.random_range(0.0..most) } else { 0.0 }
+    }
+}
+
+/// Formats a share as a percentage.
+pub(super) fn percent(share: f64) -> String {
+    format!("{:.1}%", share * 100.0)
+}

@@ -1,0 +1,107 @@
+//! Detection of logged errors. An error in the log of a run means that the system itself has found
+//! a bug.
+
+use std::fmt::{self, Write};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use tracing::field::{Field, Visit};
+use tracing::level_filters::LevelFilter;
+use tracing::span::{Attributes, Id, Record};
+use tracing::{Event, Level, Metadata, Subscriber};
+
+use crate::swarm::options::Options;
+
+/// A subscriber that keeps the first `error!` event of the current thread.
+#[derive(Clone, Debug, Default)]
+pub struct ErrorWatch {
+    first: Arc<Mutex<Option<String>>>,
+    /// Whether the run damages the state of a replica on purpose. Errors about divergence are then
+    /// expected, and ignored.
+    expects_divergence: bool,
+}
+
+impl ErrorWatch {
+    /// Creates the watch for a run with these options.
+    pub(super) fn of(options: &Options) -> Self {
+        Self { expects_divergence: options.damages_state(), ..Self::default() }
+    }
+
+    /// Runs `f` and watches what this thread logs. Other subscribers do not receive these events.
+    pub fn over<T>(&self, f: impl FnOnce() -> T) -> T {
+        tracing::subscriber::with_default(self.clone(), f)
+    }
+
+    /// Returns the first error, with its message and fields.
+    pub fn first(&self) -> Option<String> {
+        self.first.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+}
+
+impl Subscriber for ErrorWatch {
+    fn enabled(&self, metadata: &Metadata<'_>) -> bool {
+        metadata.is_event() && *metadata.level() == Level::ERROR
+    }
+
+    fn max_level_hint(&self) -> Option<LevelFilter> {
+        Some(LevelFilter::ERROR)
+    }
+
+    fn event(&self, event: &Event<'_>) {
+        if self.expects_divergence && event.metadata().target().ends_with("::divergence") {
+            return;
+        }
+        let mut first = self.first.lock().unwrap_or_else(PoisonError::into_inner);
+        first.get_or_insert_with(|| {
+            let mut text = Text(event.metadata().target().to_owned());
+            event.record(&mut text);
+            text.0
+        });
+    }
+
+    fn new_span(&self, _: &Attributes<'_>) -> Id {
+        // No span is enabled, so this id is never used.
+        Id::from_u64(1)
+    }
+
+    fn record(&self, _: &Id, _: &Record<'_>) {}
+
+    fn record_follows_from(&self, _: &Id, _: &Id) {}
+
+    fn enter(&self, _: &Id) {}
+
+    fn exit(&self, _: &Id) {}
+}
+
+/// Formats an event on one line.
+struct Text(String);
+
+impl Visit for Text {
+    fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
+        // Writing to a string does not fail.
+        _ = match field.name() {
+            "message" => write!(self.0, ": {value:?}"),
+            name => write!(self.0, " {name}={value:?}"),
+        };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_first_error_is_kept_with_its_fields() {
+        let watch = ErrorWatch::default();
+        let result = watch.over(|| {
+            tracing::warn!("a warning");
+            assert_eq!(watch.first(), None);
+            tracing::error!(index = 7, "first failure");
+            tracing::error!("second failure");
+            8
+        });
+        assert_eq!(result, 8);
+        tracing::error!("outside the watched call");
+        let first = watch.first().unwrap();
+        assert!(first.contains("first failure") && first.contains("index=7") && !first.contains("second"), "{first}");
+    }
+}

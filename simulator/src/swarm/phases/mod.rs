@@ -1,0 +1,297 @@
+//! The phases of one run, and its verdict.
+
+mod background_work;
+pub mod budget;
+mod error_watch;
+mod recovery;
+mod steady_state;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use hovercraft_core::Mode;
+use r2p2::Instant;
+
+pub use self::error_watch::ErrorWatch;
+use self::recovery::{StableLeader, unfinished};
+use super::case::Case;
+use super::faults::injector::{Injector, end_slow_steps};
+use super::faults::neighbour::Neighbour;
+use super::faults::{damage, leaps};
+use super::operators::disk_space;
+use super::operators::quota::QuotaOperator;
+use super::options::{LastingFault, Options};
+use super::report::Report;
+use super::service::age::Age;
+use super::service::executed::Logs;
+use super::service::exercised::Exercised;
+use super::service::judge;
+use super::service::observed::Observed;
+use super::service::plan::Plan;
+use super::timing::{HEAL_BOUND, LOOK_EVERY};
+use super::verdict::Verdict;
+use super::workload::{Workload, age_of_client};
+use crate::checkers::Violation;
+use crate::recording::{Recording, RecordingConfig};
+use crate::world::Program;
+use crate::{World, WorldConfig, panics};
+
+/// Time after the last fault within which all datagrams that the network has delayed have arrived.
+const STRAGGLERS_ARRIVED: Duration = Duration::from_millis(200);
+
+/// Extra test phases that follow each clean run of a simulation, on clusters of their own.
+///
+/// They test the protocol and not the service, so only this project's own simulation has any. Their
+/// options follow from the seed of the case and from the features that it leaves out.
+pub trait FurtherPhases: Sync {
+    /// Returns the names of the features that a case can leave out of these phases.
+    fn features(&self) -> Vec<&'static str>;
+
+    /// Returns whether two cases have the same phases with the same options.
+    fn are_equal(&self, one: &Case, other: &Case) -> bool;
+
+    /// Describes the phases of a case, with a line break before each.
+    fn describe(&self, case: &Case) -> String;
+
+    /// Executes the extra phases of `case`, whose main run had these `options`, and adds their
+    /// results to `report`. If a phase fails, returns its recording.
+    fn run(
+        &self,
+        case: &Case,
+        options: &Options,
+        recording: Option<RecordingConfig>,
+        report: &mut Report,
+    ) -> Option<Recording>;
+}
+
+/// Number of operations that each client submits after the faults have ended.
+const OPERATIONS_AFTER: usize = 3;
+
+/// Number of operations that each client submits after an upgrade is finished.
+const OPERATIONS_AFTER_UPGRADE: usize = 8;
+
+/// Executes a run with any service.
+pub(crate) fn run_plan(
+    options: &Options,
+    recording: Option<RecordingConfig>,
+    plan: &Plan,
+) -> (Report, Option<Recording>) {
+    let (options, plan) = &reconcile(options, plan);
+    // Without a log, each process executes requests of its own.
+    let logs = Logs::new(options.cluster.mode != Mode::Unreplicated);
+    let (mut slot, mut workload) = (None, None);
+    let watch = ErrorWatch::of(options);
+    let verdict = panics::catch(|| {
+        let restores = plan.is_deterministic;
+        let config = WorldConfig { recording, workers: true, varied_drivers: true, restores, ..options.world() };
+        let workload = workload.insert(Workload::new(options, plan.clone(), logs.clone()));
+        let world = slot.insert(observed_world(options, config, plan, &logs));
+        let waits_for = watch.over(|| run_phases(options, world, workload, &watch));
+        judge_run(options, world, workload, plan, &watch, waits_for)
+    });
+    // The service's own mistake explains everything else, also a panic.
+    let found = panics::catch(|| judge::found_in_logs(plan, &logs)).ok().flatten();
+    let verdict = found.map(Verdict::Safety).unwrap_or_else(|| verdict.unwrap_or_else(Verdict::Panic));
+    let has_failed = !matches!(verdict, Verdict::Clean | Verdict::Undecided(_));
+    let mut world: Option<World> = slot;
+    let recorded = world.as_mut().and_then(World::take_recording);
+    let (world, workload) = (world.as_ref(), workload.as_ref());
+    let report = Report {
+        seed: options.seed,
+        mode: options.cluster.mode,
+        verdict,
+        faults: world.map(World::faults).unwrap_or_default(),
+        traffic: world.map(|world| world.transit().traffic().clone()).unwrap_or_default(),
+        tally: world.map(World::counter_totals).unwrap_or_default(),
+        delivered: world.map_or(0, |world| world.transit().delivered()),
+        trace: world.map_or(0, |world| world.transit().trace()),
+        failovers: world.map_or(Vec::new(), |world| world.failovers().to_vec()),
+        time: world.map_or(Duration::ZERO, |world| world.now().since(Instant::ZERO)),
+        operations: workload.map_or(0, Workload::executed_count),
+        answered: workload.map_or(0, |workload| workload.answered),
+        exercised: panics::catch(|| Exercised::of(plan, &logs)).unwrap_or_default(),
+        recent: world.map_or(Vec::new(), |world| world.recent().map(ToString::to_string).collect()),
+        log: if has_failed { judge::evidence(plan, &logs) } else { Vec::new() },
+    };
+    (report, recorded)
+}
+
+/// Returns options and a plan that agree on whether the run has an upgrade.
+fn reconcile(options: &Options, plan: &Plan) -> (Options, Arc<Plan>) {
+    let plan = plan.of_run(options);
+    let old = plan.old.clone().filter(|_| options.upgrades());
+    let mut options = options.clone();
+    options.upgrade.is_wanted = old.is_some();
+    (options, Arc::new(Plan { old, ..plan.clone() }))
+}
+
+/// Creates a world whose replicas record their calls in `logs`.
+fn observed_world(options: &Options, mut config: WorldConfig, plan: &Arc<Plan>, logs: &Logs) -> World {
+    if plan.new.is_typed() || plan.old.is_some() {
+        let client_hello = |number| plan.build(age_of_client(options, number)).versions().own().client_hello().emit();
+        config.client_hellos = (0..config.clients).map(client_hello).collect();
+    }
+    // In half of the upgrades to a new version, the new program also has a new release of
+    // HovercRaft.
+    let is_raised = plan.old.as_ref().is_some_and(|old| old.version() < plan.new.version());
+    let has_next_format = is_raised && rand::Rng::random(&mut crate::streams::stream(options.seed, "format", 0));
+    let program = |age: Age| {
+        let (build, plan, logs) = (plan.build(age), plan.clone(), logs.clone());
+        let make = Box::new(move |id| Box::new(Observed::new(plan.clone(), age, &logs, id)) as _);
+        let program = Program::erased(make, build.versions().clone(), build.classifier());
+        if has_next_format && age == Age::New { program.with_next_format() } else { program }
+    };
+    World::with_programs(config, plan.ages().iter().copied().map(program).collect())
+}
+
+/// Executes all phases. Returns a description of what did not recover, if anything.
+fn run_phases(options: &Options, world: &mut World, workload: &mut Workload, watch: &ErrorWatch) -> Option<String> {
+    let mut injector = Injector::new(options, world);
+    let mut neighbour = Neighbour::start(options);
+    let mut quota = QuotaOperator::start(options);
+    let end = injector.end();
+    let goes_on = |world: &World, workload: &Workload| goes_on(world, workload, watch);
+    while world.now() < end && goes_on(world, workload) {
+        if let Some(neighbour) = &mut neighbour {
+            neighbour.act(world);
+        }
+        if let Some(quota) = &mut quota {
+            quota.act(world);
+        }
+        injector.act(options, world);
+        if injector.take_burst() {
+            workload.burst(options, world);
+        }
+        workload.act(options, world);
+        let next = end.min(injector.next()).min(workload.next()).min(world.now() + LOOK_EVERY);
+        advance(world, next);
+    }
+    injector.heal(options, world);
+    // The upgrade may end after the last operation, so clients then use the new version once more.
+    let rounds = [Some(OPERATIONS_AFTER), options.upgrades().then_some(OPERATIONS_AFTER_UPGRADE)];
+    for operations in rounds.into_iter().flatten() {
+        workload.finish(world, operations);
+        if let Some(what) = recover(options, world, workload, &mut injector, watch) {
+            return Some(what);
+        }
+    }
+    if !goes_on(world, workload) {
+        return None;
+    }
+    end_slow_steps(options, world);
+    (1..=world.hosts()).for_each(|id| world.host_mut(id).volume_mut().free_space());
+    let mut result = steady_state::meet_again(options, world, workload)
+        .and_then(|()| background_work::finish(options, world, workload));
+    if options.ending.steady_state {
+        result = result.and_then(|()| steady_state::run(options, world, workload, injector.affected()));
+    }
+    if options.ending.idle
+        && result.is_ok()
+        && let Err(violation) = budget::come_to_rest(world, !injector.affected().is_empty())
+    {
+        world.report(violation);
+    }
+    if options.ending.final_leaps && result.is_ok() && goes_on(world, workload) {
+        workload.check_sessions(options, world);
+        leaps::fire_remaining_timers(world);
+    }
+    workload.check_sessions(options, world);
+    world.finish_workers();
+    result.err()
+}
+
+/// Runs until the cluster has recovered and has answered all clients. Returns a description of what
+/// is missing after [`HEAL_BOUND`], if anything.
+fn recover(
+    options: &Options,
+    world: &mut World,
+    workload: &mut Workload,
+    injector: &mut Injector,
+    watch: &ErrorWatch,
+) -> Option<String> {
+    // A deaf leader needs a ForwardIds message for each request. A gateway may admit only one at a
+    // time, and so too few for the leader to notice its deafness, while the refused clients back
+    // off.
+    let is_slow = options.schedule.lasting == Some(LastingFault::Deaf) && world.config().gateway.is_some();
+    let bound = if is_slow { HEAL_BOUND * 3 } else { HEAL_BOUND };
+    let (end, helps_from) = (world.now() + bound, world.now() + damage::HELP_AFTER);
+    // A router may list a worker only because of a dead process, whose farewell is still on its way.
+    let looks_from = if options.router().is_some() { world.now() + STRAGGLERS_ARRIVED } else { world.now() };
+    let (mut waits_for, mut steady) = (None, StableLeader::default());
+    while goes_on(world, workload, watch) {
+        injector.act(options, world);
+        workload.act(options, world);
+        if world.now() >= helps_from {
+            damage::return_lost_data(world, injector.affected());
+        }
+        let are_clients_served = workload.outstanding(options) == 0 && workload.next() == Instant::FAR_FUTURE;
+        disk_space::apply_remedy(world, injector.affected(), are_clients_served);
+        if let Some(what) = steady.overdue_request(world, options.cluster.tick) {
+            return Some(what);
+        }
+        waits_for = unfinished(options, world, workload, injector);
+        if waits_for.is_none() && world.now() >= looks_from || world.now() >= end {
+            break;
+        }
+        let next = end.min(workload.next()).min(world.now() + LOOK_EVERY);
+        advance(world, next);
+    }
+    waits_for.map(|what| format!("{bound:?} after the last fault, {what}{}", reasons_not_ready(world)))
+}
+
+/// Describes each running node that is not ready, for the report of a stall.
+fn reasons_not_ready(world: &World) -> String {
+    let describe = |id| {
+        let status = world.node(id)?.status(world.now());
+        Some(format!("; n{id} (term {}, last {}) is not ready: {}", status.term, status.last, status.unready()?))
+    };
+    world.running().into_iter().filter_map(describe).collect()
+}
+
+/// Returns whether the run has not failed so far.
+fn goes_on(world: &World, workload: &Workload, watch: &ErrorWatch) -> bool {
+    world.violation().is_none() && watch.first().is_none() && !workload.logs.have_failed()
+}
+
+/// Advances the time to `at`, or until a client has a completion.
+fn advance(world: &mut World, at: Instant) {
+    let at = at.max(world.now() + Duration::from_nanos(1));
+    while world.step(at) && !world.has_completions() {}
+}
+
+fn judge_run(
+    options: &Options,
+    world: &World,
+    workload: &Workload,
+    plan: &Arc<Plan>,
+    watch: &ErrorWatch,
+    waits_for: Option<String>,
+) -> Verdict {
+    if let Some(violation) = world.violation() {
+        return Verdict::Safety(violation.clone());
+    }
+    if let Some(what) = watch.first() {
+        return Verdict::Safety(Violation::ErrorLogged { what });
+    }
+    if let Some(invalid_reply) = &workload.invalid_reply {
+        return Verdict::Safety(Violation::InvalidReply { what: invalid_reply.clone() });
+    }
+    let verdict = judge::judge(options, plan, &workload.logs, &workload.operations);
+    if matches!(verdict, Verdict::Safety(_)) {
+        return verdict;
+    }
+    // A node that is not a member is right to stop.
+    let is_member = |id: &u16| match (world.members(), world.host(*id).member()) {
+        (Some(members), Some(me)) => members.get(me).is_some(),
+        _ => true,
+    };
+    let stopped: Vec<u16> = world.hosts_stopped().into_iter().filter(is_member).collect();
+    if !stopped.is_empty() {
+        let reason = world.host(stopped[0]).stopped().map(ToString::to_string).unwrap_or_default();
+        return Verdict::Liveness(format!("nodes {stopped:?} have stopped by themselves: {reason}"));
+    }
+    if let Some(what) = waits_for {
+        return Verdict::Liveness(what);
+    }
+    verdict
+}

@@ -1,0 +1,329 @@
+//! A state machine that records what it executes, and checks the invariants of the service.
+//!
+//! It also simulates a fault that damages the state of one replica. The damage changes the state
+//! hash and is copied with snapshots, but changes no reply. So the checks of replies need no
+//! exemption.
+
+use std::any::Any;
+use std::cell::{Cell, RefCell};
+use std::io::{self, Read, Write};
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use hovercraft_core::applier::Applier;
+use hovercraft_core::service::{Descriptor, Effects, Machine, Partitions, SnapshotView, Versions};
+use hovercraft_core::table::{Summary, UNREADABLE};
+use hovercraft_core::{Class, ClientId, Context, QueryContext, Reply, SessionEnd};
+use r2p2::Instant;
+use r2p2::client::Kind;
+
+use super::age::Age;
+use super::executed::{Action, Call, CallResult, Done, Finding, Log, Logs, Progress, State, lock};
+use super::plan::Plan;
+use crate::panics;
+
+/// Message of a deliberate panic that a request triggers. Such a panic does not count as a bug of
+/// the service.
+pub const PLANNED_PANIC: &str = "the request asks for a panic";
+
+/// A call of the service that one replica has executed, with its result.
+pub(crate) struct Made {
+    pub(crate) call: Call,
+    pub(crate) done: Done,
+    /// Time and id of the timer that fires next after the call; `None` for a read.
+    pub(crate) next_timer: Option<(Instant, u64)>,
+    /// Whether the call has changed a parallel service.
+    pub(crate) has_partitions: bool,
+}
+
+/// One replica of a service under test.
+pub(crate) struct Observed {
+    machine: Box<dyn Machine>,
+    plan: Arc<Plan>,
+    /// The shared record of executed calls. `None` for a [twin](crate::twin::Twin), a second
+    /// applier that executes calls out of order.
+    log: Option<Log>,
+    progress: Progress,
+    /// The calls that the checkers have not taken yet.
+    made: RefCell<Vec<Made>>,
+    is_damaged: bool,
+    next_write_damages: Cell<bool>,
+}
+
+impl Observed {
+    /// Creates a replica with the initial state. `node` is its node id, or 0 for a twin (a second
+    /// applier, whose calls are not recorded).
+    pub(crate) fn new(plan: Arc<Plan>, age: Age, logs: &Logs, node: u16) -> Self {
+        let progress = Progress::new(plan.replica(node, age));
+        let (machine, log) = (plan.build(age).machine(), (node > 0).then(|| logs.join()));
+        Self {
+            machine,
+            plan,
+            log,
+            progress,
+            made: RefCell::default(),
+            is_damaged: false,
+            next_write_damages: Cell::new(false),
+        }
+    }
+
+    /// Returns the service of an applier, or `None` if that service is not an `Observed`.
+    pub(crate) fn of(applier: &Applier) -> Option<&Self> {
+        (applier.service() as &dyn Any).downcast_ref()
+    }
+
+    /// Returns whether a fault has damaged the state of an applier's service.
+    pub(crate) fn is_damaged(applier: &Applier) -> bool {
+        Self::of(applier).is_some_and(|service| service.is_damaged)
+    }
+
+    /// Removes and returns the calls that this replica has executed since the last `take_calls`.
+    pub(crate) fn take_calls(&self) -> Vec<Made> {
+        self.made.take()
+    }
+
+    /// Sets whether the next write damages the state. Has no effect if the service has no state
+    /// hash, because no replica could notice the damage.
+    pub(crate) fn set_next_write_damages(&self, damages: bool) {
+        self.next_write_damages.set(damages && self.machine.state_hash().is_some());
+    }
+
+    /// Executes a call that may change the state, and records it.
+    fn call(&mut self, action: Action, context: &mut Context<'_>, reply: &mut Reply) {
+        let Some(log) = &self.log else { return drop(action.execute(&mut *self.machine, context, reply)) };
+        let call = Call { action, context: **context, reply_max: reply.remaining() };
+        let earlier = context.effects().messages.len();
+        let answer = reporting_panics(log, &call, || call.action.execute(&mut *self.machine, context, reply));
+        let done = Done { answer, messages: context.effects().messages[earlier..].to_vec() };
+        let state = || state_of(&*self.machine, context.effects(), context.version());
+        let is_first = lock(log).called(&mut self.progress, &call, &done, state);
+        self.check_refusal(log, &call, &done);
+        // All replicas have the same state, or another check fails.
+        if is_first {
+            self.check_invariants(log, &call, &done);
+            lock(log).has_set_timer |= !context.effects().timers.is_empty();
+        }
+        let next_timer = context.effects().timers.iter().next();
+        let has_partitions = self.machine.partitions().is_some();
+        self.made.get_mut().push(Made { call, done, next_timer, has_partitions });
+    }
+
+    /// Checks that a `Service` refuses only requests that the version in force cannot decode. If
+    /// such a request is a write, it must also be ordered as a write, so that the refusal is cached
+    /// as its reply.
+    fn check_refusal(&self, log: &Log, call: &Call, done: &Done) {
+        let in_force = || self.plan.build_of(call.context.version());
+        let is_wrong = match (&done.answer, &call.action) {
+            (CallResult::Refused(_), Action::Write(request)) => in_force().knows(request),
+            (CallResult::Refused(_), Action::Read(request)) => {
+                let new = &self.plan.new;
+                let is_new_write = new.knows(request) && new.kind_of(request) == Kind::Write;
+                in_force().knows(request) || is_new_write && !self.plan.changes_interface()
+            }
+            _ => false,
+        };
+        if is_wrong {
+            let finding = Finding::Refused { call: call.clone(), done: done.clone(), by: self.progress.replica };
+            lock(log).finding.get_or_insert(finding);
+        }
+    }
+
+    fn check_invariants(&self, log: &Log, call: &Call, done: &Done) {
+        for invariant in &self.plan.build(self.progress.replica.age()).invariants {
+            let name = match panics::catch(|| (invariant.holds)(&*self.machine)) {
+                Err(message) if message.starts_with(UNREADABLE) => continue,
+                Ok(true) => continue,
+                Ok(false) => invariant.name.clone(),
+                Err(message) => format!("{}: {message}", invariant.name),
+            };
+            let state = snapshot_of(&*self.machine).ok();
+            let finding = Finding::Invariant { call: call.clone(), done: done.clone(), name, state };
+            lock(log).finding.get_or_insert(finding);
+            return;
+        }
+    }
+}
+
+impl Machine for Observed {
+    fn version(&self) -> u32 {
+        self.machine.version()
+    }
+
+    /// Returns 0, so that no request begins ahead of its position in the log. Calls are recorded
+    /// one at a time.
+    fn in_flight_max(&self) -> usize {
+        0
+    }
+
+    fn begin(&mut self, _: &QueryContext, _: Class, _: &Bytes) -> bool {
+        false
+    }
+
+    fn versions(&self, name: &str) -> Result<Versions, String> {
+        self.machine.versions(name)
+    }
+
+    fn follow(&mut self, in_force: &Descriptor) {
+        self.machine.follow(in_force);
+    }
+
+    fn upgrade(&mut self, to: &Descriptor, context: &QueryContext) -> Result<(), String> {
+        let migrated = migrate(&mut *self.machine, to, context);
+        if let Some(log) = &self.log {
+            lock(log).upgraded(&self.progress, context, migrated.clone().and_then(|()| snapshot_of(&*self.machine)));
+        }
+        migrated
+    }
+
+    fn classifier(&self) -> fn(u32, &[u8]) -> Class {
+        self.machine.classifier()
+    }
+
+    fn quota_filter(&self) -> fn(u32, &[u8]) -> bool {
+        self.machine.quota_filter()
+    }
+
+    fn repeat_reply(&self, context: &QueryContext, request: &[u8], reply: &mut Reply) -> bool {
+        let is_repeated = self.machine.repeat_reply(context, request, reply);
+        if is_repeated && let Some(log) = &self.log {
+            lock(log).repeated(request, CallResult::of(reply));
+        }
+        is_repeated
+    }
+
+    fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
+        self.call(Action::Write(request.clone()), context, reply);
+        self.is_damaged |= self.next_write_damages.take();
+    }
+
+    fn query(&self, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
+        let Some(log) = &self.log else { return self.machine.query(context, request, reply) };
+        let call = Call { action: Action::Read(request.clone()), context: *context, reply_max: reply.remaining() };
+        reporting_panics(log, &call, || self.machine.query(context, request, reply));
+        let done = Done { answer: CallResult::of(reply), messages: Vec::new() };
+        self.check_refusal(log, &call, &done);
+        self.made.borrow_mut().push(Made {
+            call: call.clone(),
+            done: done.clone(),
+            next_timer: None,
+            has_partitions: false,
+        });
+        lock(log).read(&self.progress, call, done);
+    }
+
+    fn prefetch(&self, request: &Bytes) {
+        self.machine.prefetch(request);
+    }
+
+    fn timer(&mut self, id: u64, context: &mut Context<'_>) {
+        self.call(Action::Timer(id), context, &mut Reply::new(0));
+    }
+
+    fn session_opened(&mut self, client: ClientId, context: &mut Context<'_>) {
+        self.call(Action::SessionOpened(client), context, &mut Reply::new(0));
+    }
+
+    fn session_closed(&mut self, client: ClientId, reason: SessionEnd, context: &mut Context<'_>) {
+        self.call(Action::SessionClosed(client, reason), context, &mut Reply::new(0));
+    }
+
+    fn state_hash(&self) -> Option<u64> {
+        self.machine.state_hash().map(|hash| hash ^ u64::from(self.is_damaged))
+    }
+
+    fn tables(&self, is_needed: bool) -> Option<Summary> {
+        self.machine
+            .tables(is_needed)
+            .map(|tables| Summary { hash: tables.hash ^ u64::from(self.is_damaged), ..tables })
+    }
+
+    fn partitions(&mut self) -> Option<&mut dyn Partitions> {
+        self.machine.partitions()
+    }
+
+    fn view(&self) -> Box<dyn SnapshotView> {
+        Box::new(View { is_damaged: self.is_damaged, service: self.machine.view() })
+    }
+
+    fn restore_from(&mut self, from: &mut dyn Read) -> Result<(), String> {
+        self.progress.restored();
+        let mut is_damaged = [0];
+        from.read_exact(&mut is_damaged).map_err(|error| error.to_string())?;
+        self.is_damaged = is_damaged != [0];
+        let mut source = Source { from, has_failed: false };
+        let restored = restore(&mut *self.machine, &mut source);
+        if let (Some(log), Err(error), false) = (&self.log, &restored, source.has_failed) {
+            let finding = Finding::Unrestorable { from: None, by: self.progress.replica, error: error.clone() };
+            lock(log).finding.get_or_insert(finding);
+        }
+        restored
+    }
+}
+
+/// A reader of a snapshot that remembers whether a read has failed. Such a failure is the fault of
+/// the disk, and not of the service.
+struct Source<'a> {
+    from: &'a mut dyn Read,
+    has_failed: bool,
+}
+
+impl Read for Source<'_> {
+    fn read(&mut self, to: &mut [u8]) -> io::Result<usize> {
+        self.from.read(to).inspect_err(|_| self.has_failed = true)
+    }
+}
+
+/// A snapshot of an [`Observed`] service.
+struct View {
+    is_damaged: bool,
+    service: Box<dyn SnapshotView>,
+}
+
+impl SnapshotView for View {
+    fn write(self: Box<Self>, to: &mut dyn Write) -> io::Result<()> {
+        to.write_all(&[self.is_damaged.into()])?;
+        self.service.write(to)
+    }
+}
+
+/// Returns the state as a snapshot contains it, or why the service cannot write it.
+pub(super) fn state_of(machine: &dyn Machine, effects: &Effects, version: u32) -> Result<State, String> {
+    Ok(State {
+        service: snapshot_of(machine)?,
+        timers: effects.timers.clone(),
+        tokens: effects.tokens.clone(),
+        version,
+    })
+}
+
+/// Returns the service's part of a snapshot. The error is that of the service, or its panic.
+pub(super) fn snapshot_of(machine: &dyn Machine) -> Result<Bytes, String> {
+    let mut state = Vec::new();
+    panics::catch(|| machine.view().write(&mut state))?.map_err(|error| error.to_string())?;
+    Ok(state.into())
+}
+
+/// Restores a snapshot. The error is that of the service, or its panic.
+pub(super) fn restore(machine: &mut dyn Machine, from: &mut dyn Read) -> Result<(), String> {
+    panics::catch(|| machine.restore_from(from))?
+}
+
+/// Migrates the state to the version `to`. The error is that of the service, or its panic.
+pub(super) fn migrate(machine: &mut dyn Machine, to: &Descriptor, context: &QueryContext) -> Result<(), String> {
+    panics::catch(|| machine.upgrade(to, context))?
+}
+
+/// Executes a call, and records a panic of the service in `log` before passing it on. The node
+/// later catches the panic, and no other part of the simulator knows which call caused it.
+fn reporting_panics<R>(log: &Log, call: &Call, execute: impl FnOnce() -> R) -> R {
+    catch_unwind(AssertUnwindSafe(execute)).unwrap_or_else(|panic| {
+        match panics::last() {
+            // The disk has failed, and not the service.
+            _ if panic.downcast_ref() == Some(&UNREADABLE) => {}
+            message if message.starts_with(PLANNED_PANIC) => lock(log).halted(&call.context),
+            message => _ = lock(log).finding.get_or_insert(Finding::Panicked { call: call.clone(), message }),
+        }
+        resume_unwind(panic)
+    })
+}
