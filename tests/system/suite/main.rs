@@ -34,7 +34,6 @@ mod samples;
 mod scale;
 #[cfg(target_os = "linux")]
 mod security;
-mod shape;
 mod sim;
 mod stale_stores;
 mod tables;
