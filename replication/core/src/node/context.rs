@@ -2,10 +2,10 @@
 
 use r2p2::Instant;
 
-use super::output::{Counters, Outbox};
 use crate::consensus::Consensus;
 use crate::id::NodeId;
 use crate::message::Message;
+use crate::node::output::{Counters, Outbox};
 
 /// What a component of the node needs to handle one input: the time, the Raft state and the outbox.
 /// The Raft state is read-only, so the component cannot make Raft take a step.

@@ -92,35 +92,21 @@
 //! `changes` and `report` only read the parts. Only a handler lets Raft take a step, whose results are
 //! carried out at once (`Parts::step`).
 
-mod bodies;
-mod changes;
-mod clocks;
+mod admin;
 mod context;
-mod deadline;
-mod election;
-mod execution;
 #[cfg(test)]
 mod fixture;
-mod follower;
 mod handlers;
-mod histogram;
-mod intake;
-mod leader;
-mod load;
-mod log_reader;
 mod output;
 mod parts;
 mod peers;
-mod reads;
-mod repair;
+mod recovery;
 mod replica;
-mod report;
-mod scrubber;
+mod requests;
+mod roles;
 mod snapshots;
-mod status;
 #[cfg(test)]
 mod tests;
-mod time;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -129,18 +115,18 @@ use r2p2::server::Via;
 use r2p2::wire::Mark;
 use r2p2::{Address, Instant};
 
-use self::changes::{Change, Changes};
+use self::admin::changes::{Change, Changes};
+use self::admin::report::Report;
 use self::context::context;
-use self::deadline::Deadline;
 use self::handlers::{commands, elections, messages, repairing, replication, snapshot_store, timeouts, unreplicated};
-use self::intake::Intake;
-use self::leader::Leader;
 use self::output::Outbox;
+use self::output::deadline::Deadline;
 use self::parts::Parts;
 use self::peers::Received;
-use self::repair::Repair;
-use self::replica::Restoration;
-use self::report::Report;
+use self::recovery::repair::Repair;
+use self::recovery::restore::Restoration;
+use self::requests::intake::Intake;
+use self::roles::leader::Leader;
 use crate::admin::{
     AdminCommand, AdminMessage, AdminReply, Applicant, Chunk, MembersReport, Query, RefusalReason, SnapshotsReport,
 };
@@ -155,16 +141,16 @@ use crate::service::{Class, UnixTime};
 use crate::snapshot::{SnapshotInfo, SnapshotStoreEvent};
 use crate::storage::{DiskSpace, Journal, MemoryJournal, StorageError, Stored};
 
-pub use changes::CommandError;
-pub use clocks::CLOCK_JUMP_MAX;
-pub use histogram::Histogram;
+pub use admin::changes::CommandError;
 pub use hovercraft_multicast::CounterValue;
-pub use output::{AdminRequest, ChangedReplies, Counters, Destination, Output, StopReason};
-pub use snapshots::{Meta as SnapshotMeta, cluster_of_snapshot, for_new_group, service_of_snapshot};
-pub use status::{
+pub use output::histogram::Histogram;
+pub use output::status::{
     Damage, Difference, ElectionStatus, LAG_MAX, MissingRoom, PeerStatus, Queue, QuotaStatus, STALL_MAX, StatusReport,
     Waits,
 };
+pub use output::{AdminRequest, ChangedReplies, Counters, Destination, Output, StopReason};
+pub use roles::clocks::CLOCK_JUMP_MAX;
+pub use snapshots::{Meta as SnapshotMeta, cluster_of_snapshot, for_new_group, service_of_snapshot};
 
 /// A client request counts as stale once it has waited this long in the socket's receive queue.
 /// Such a request may have been appended to the log and executed long before this node reads it.

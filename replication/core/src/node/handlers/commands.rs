@@ -7,7 +7,7 @@ use crate::consensus::Consensus;
 use crate::id::{LogIndex, MemberId};
 use crate::log::LogRecord;
 use crate::log::entry::EntryKind;
-use crate::node::changes::{Change, Changes, CommandError};
+use crate::node::admin::changes::{Change, Changes, CommandError};
 use crate::node::context::context;
 use crate::node::parts::Parts;
 

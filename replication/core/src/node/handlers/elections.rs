@@ -3,8 +3,8 @@
 use crate::consensus::Consensus;
 use crate::id::{MemberId, Term};
 use crate::message::Vote;
-use crate::node::election::{Rivalry, SuspicionReason};
 use crate::node::parts::Parts;
+use crate::node::roles::election::{Rivalry, SuspicionReason};
 
 /// Handles the report that the process of `member` has exited. If this node is the leader, it takes
 /// over the replies that `member` still owed to clients. If `member` was this node's leader, this

@@ -9,9 +9,9 @@ use crate::id::{MemberId, Term};
 use crate::log::entry::RequestHead;
 use crate::message::{AppendAck, Behind, Bodies, Heartbeat, Message, RepairFetch};
 use crate::node::context::context;
-use crate::node::election::SuspicionReason;
-use crate::node::intake::ClientRequest;
 use crate::node::parts::Parts;
+use crate::node::requests::intake::ClientRequest;
+use crate::node::roles::election::SuspicionReason;
 
 /// Handles the message of the member `from`, who is in `term`.
 #[inline]

@@ -4,11 +4,11 @@
 use super::{commands, messages, snapshot_store};
 use crate::id::MemberId;
 use crate::message::Message;
-use crate::node::changes::{Change, CommandError};
+use crate::node::admin::changes::{Change, CommandError};
 use crate::node::context::context;
-use crate::node::deadline::Deadline;
+use crate::node::output::deadline::Deadline;
 use crate::node::parts::Parts;
-use crate::node::repair::Repair;
+use crate::node::recovery::repair::Repair;
 use crate::snapshot::{Sealed, SnapshotStoreEvent};
 
 /// Drops all client requests, because the node is repairing its storage. Administrative requests

@@ -19,13 +19,13 @@ use super::commands;
 use crate::id::{LogIndex, MemberId, Term};
 use crate::log::entry::Entry;
 use crate::message::{AggCommit, Append, AppendAck, AppendEntry};
-use crate::node::bodies::Queued;
 use crate::node::context::context;
-use crate::node::follower::Follower;
-use crate::node::intake::{ClientRequest, Incoming, Intake};
-use crate::node::leader::Leader;
 use crate::node::parts::Parts;
-use crate::node::reads::{self, ReadIndexNeed};
+use crate::node::requests::bodies::Queued;
+use crate::node::requests::intake::{ClientRequest, Incoming, Intake};
+use crate::node::requests::reads::{self, ReadIndexNeed};
+use crate::node::roles::follower::Follower;
+use crate::node::roles::leader::Leader;
 
 /// Dispatches each fully received client message to its handler. Returns whether at least one was a
 /// request for the log, and none was a duplicate.

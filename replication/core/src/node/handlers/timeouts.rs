@@ -5,10 +5,10 @@ use super::elections::{campaign_in_turn, hand_over, suspect_leader};
 use super::snapshot_store;
 use crate::consensus::Consensus;
 use crate::node::context::context;
-use crate::node::deadline::Deadline;
-use crate::node::election::SuspicionReason;
-use crate::node::leader::Leader;
+use crate::node::output::deadline::Deadline;
 use crate::node::parts::Parts;
+use crate::node::roles::election::SuspicionReason;
+use crate::node::roles::leader::Leader;
 
 /// Returns the earliest of the timers that ordinary client operations never set, such as the tick
 /// and the election timers.

@@ -2,9 +2,9 @@
 
 use super::timeouts;
 use crate::node::context::context;
-use crate::node::deadline::Deadline;
-use crate::node::intake::{ClientRequest, Incoming};
+use crate::node::output::deadline::Deadline;
 use crate::node::parts::Parts;
+use crate::node::requests::intake::{ClientRequest, Incoming};
 
 /// Processes the messages that have arrived from clients. Passes complete requests and session
 /// updates (such as keep-alives) on for execution, and acknowledges handshakes.

@@ -3,7 +3,10 @@
 mod admin_request;
 mod changed_replies;
 mod counters;
+pub(super) mod deadline;
+pub(super) mod histogram;
 mod outbox;
+pub(super) mod status;
 
 use bytes::Bytes;
 use r2p2::{Address, Instant};

@@ -33,10 +33,6 @@ use self::path_mtu::PathMtu;
 use self::peer_hellos::PeerHellos;
 use self::roster::{Process, Roster, UNLISTED_MAX};
 use self::stale_stores::StaleStores;
-use super::context::Context;
-use super::output::{Counters, Destination, Outbox, Output, StopReason};
-use super::replica::Replica;
-use super::status::Queue;
 use crate::config::{NodeConfig, StaleStore};
 use crate::consensus::Consensus;
 use crate::id::{ClusterId, LogIndex, MemberId, NodeId, Term};
@@ -45,6 +41,10 @@ use crate::membership::{Addresses, HostName, MEMBERS_MAX, Membership};
 use crate::message::{
     Envelope, Figures, MembersQuery, Message, MessageError, PeerHelloAck, Refusal, Refused, StateHash,
 };
+use crate::node::context::Context;
+use crate::node::output::status::Queue;
+use crate::node::output::{Counters, Destination, Outbox, Output, StopReason};
+use crate::node::replica::Replica;
 use crate::snapshot::CHUNK_LEN;
 use crate::storage::starts::Starts;
 use crate::storage::{PeerStorage, Stored};

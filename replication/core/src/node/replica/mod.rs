@@ -10,8 +10,9 @@
 //!
 //! [`Replica::check`] fails if a step was left unfinished.
 
+pub(super) mod log_reader;
 mod persistence;
-mod restore;
+pub(super) mod wal;
 
 use std::sync::Arc;
 
@@ -19,22 +20,20 @@ use r2p2::Instant;
 use raft::eraftpb::{Message as RaftMessage, MessageType};
 
 use self::persistence::Persistence;
-use super::bodies::Bodies;
-use super::execution::Execution;
-use super::output::Outbox;
-use super::snapshots::Snapshots;
-use super::status::Queue;
 use crate::config::NodeConfig;
 use crate::consensus::{Consensus, Role, Unstable};
 use crate::id::{LogIndex, MemberId, NodeId, Term};
 use crate::log::entry::EntryKind;
 use crate::log::{Log, LogRecord, Retention};
 use crate::message::{AppendAck, AppendEntry, Message, Reject, StateHash, Vote, VoteReply};
+use crate::node::output::Outbox;
+use crate::node::output::status::Queue;
+use crate::node::requests::bodies::Bodies;
+use crate::node::requests::execution::Execution;
+use crate::node::snapshots::Snapshots;
 use crate::storage::hashes::Outcome;
 use crate::storage::starts::Starts;
 use crate::storage::{HardState, PeerStorage, StoredRecord};
-
-pub(super) use self::restore::{Needed, Restoration, Restored};
 
 /// Raft with its log and its persistence.
 pub(super) struct Replica {

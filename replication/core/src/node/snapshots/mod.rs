@@ -21,7 +21,6 @@ mod pacer;
 #[cfg(test)]
 mod tests;
 mod transfer;
-mod wal;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -33,12 +32,6 @@ use self::catalog::{Catalog, Pin, SNAPSHOTS_MAX};
 use self::disk::Disk;
 use self::meta::SESSIONLESS_MAX;
 use self::pacer::Pacer;
-use self::wal::Growth;
-use super::bodies::Bodies;
-use super::context::Context;
-use super::execution::Execution;
-use super::output::{AdminRequest, Outbox};
-use super::status::Queue;
 use crate::admin::{AdminReply, ChunkReport, RefusalReason};
 use crate::applier::Work;
 use crate::config::{NodeConfig, SnapshotLimits};
@@ -46,12 +39,17 @@ use crate::consensus::Consensus;
 use crate::id::{LogIndex, MemberId, Term};
 use crate::log::{Log, LogRecord};
 use crate::message::{Hold, Message, SnapshotChunk, SnapshotFetch, SnapshotMissing};
+use crate::node::context::Context;
+use crate::node::output::status::Queue;
+use crate::node::output::{AdminRequest, Outbox};
+use crate::node::replica::wal::{Growth, Wal};
+use crate::node::requests::bodies::Bodies;
+use crate::node::requests::execution::Execution;
 use crate::snapshot::{Chunk, Reader, SnapshotInfo, SnapshotStoreWork, SnapshotWanted};
 use crate::storage::{DiskSpace, StorageError};
 
 pub use self::meta::{Meta, cluster_of_snapshot, for_new_group, service_of_snapshot};
 pub(super) use self::transfer::Transfer;
-pub(super) use self::wal::Wal;
 
 /// Maximum number of wanted indexes. Beyond it the second highest is dropped, since the highest covers it.
 const WANTED_MAX: usize = 16;

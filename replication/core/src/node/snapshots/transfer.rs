@@ -25,9 +25,9 @@ use crate::flow::RoundTrip;
 use crate::id::{LogIndex, MemberId, Term};
 use crate::message::{CHUNKS_MAX, Hold, Message, SnapshotChunk, SnapshotFetch, SnapshotMissing};
 use crate::node::context::Context;
-use crate::node::execution::Execution;
 use crate::node::output::Outbox;
-use crate::node::status::Queue;
+use crate::node::output::status::Queue;
+use crate::node::requests::execution::Execution;
 use crate::snapshot::{ChunkWindow, Received, Sealed, SnapshotInfo, SnapshotStoreWork, chunk_checksum};
 use crate::table::EARLY_CHUNKS_MAX;
 

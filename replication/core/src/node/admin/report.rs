@@ -1,0 +1,217 @@
+//! Reports about a node, put together from its parts. Nothing here changes the node.
+
+use std::sync::Arc;
+
+use hovercraft_multicast::CounterValue;
+use r2p2::Instant;
+
+use crate::admin::{MembersReport, ServiceReport};
+use crate::config::{Mode, NodeConfig};
+use crate::consensus::{Consensus, Role};
+use crate::id::{LogIndex, MemberId};
+use crate::node::output::Outbox;
+use crate::node::output::status::{LAG_MAX, MissingRoom, NotReady, QuotaStatus, STALL_MAX, StatusReport};
+use crate::node::peers::Peers;
+use crate::node::recovery::repair::Repair;
+use crate::node::requests::bodies::Bodies;
+use crate::node::requests::execution::Execution;
+use crate::node::requests::intake::Intake;
+use crate::node::requests::load::Load;
+use crate::node::roles::election::Election;
+use crate::node::roles::leader::Leader;
+use crate::node::roles::time::Timekeeper;
+
+/// The parts of a node that appear in its reports.
+pub(crate) struct Report<'a> {
+    pub(crate) config: &'a NodeConfig,
+    pub(crate) raft: &'a Consensus,
+    pub(crate) leader: Option<&'a Leader>,
+    pub(crate) election: &'a Election,
+    pub(crate) peers: &'a Peers,
+    pub(crate) intake: &'a Intake,
+    pub(crate) bodies: &'a Bodies,
+    pub(crate) execution: &'a Execution,
+    pub(crate) time: &'a Timekeeper,
+    pub(crate) load: &'a Load,
+    pub(crate) out: &'a Outbox,
+    /// Index of the newest snapshot; 0 if there is none.
+    pub(crate) snapshot: LogIndex,
+    pub(crate) missing_room: Option<MissingRoom>,
+    pub(crate) repair: Option<&'a Repair>,
+}
+
+impl Report<'_> {
+    /// The node's state and counters.
+    pub(crate) fn status(&self, now: Instant) -> StatusReport {
+        let (raft, divergence) = (self.raft, self.execution.divergence());
+        let log = raft.log();
+        let role = match raft.role() {
+            _ if self.config.mode == Mode::Unreplicated => "unreplicated",
+            Role::Follower => "follower",
+            Role::Candidate => "candidate",
+            Role::Leader => "leader",
+        };
+        let peers = self.peers.members().iter().filter_map(|member| self.leader?.status_of(now, *member));
+        let voters = raft.committed_membership().voters().filter(|_| self.config.mode != Mode::Unreplicated);
+        let node_counters = self.out.counters().iter().map(|(name, value)| (format!("node.{name}"), value));
+        let server_counters =
+            self.intake.server().counters().iter().map(|(name, value)| (format!("server.{name}"), value));
+        let settings = log.settings_at(raft.commit());
+        let values = settings.values().map(|(name, value)| CounterValue { name: name.to_owned(), value });
+        let (own, is_alone) = (self.config.service.own(), self.config.mode == Mode::Unreplicated);
+        let quota = if is_alone { self.intake.quota().setting() } else { settings.quota };
+        let restarts_from = if self.config.durable { self.snapshot } else { self.execution.applied() };
+        let upgrade = self.leader.and_then(|leader| leader.upgrade(now, self.execution.agrees_to_upgrade(), raft));
+        StatusReport {
+            is_overloaded: self.load.is_overloaded(now) && (is_alone || self.leader.is_some()),
+            waits: self.load.waits(now),
+            is_serving: self.is_serving(now),
+            stalled_us: self.load.stalled_for(now).as_micros() as u64,
+            damage: self.repair.map(Repair::damage),
+            program_version: own.version(),
+            program_fingerprint: own.fingerprint(),
+            version_in_force: if is_alone { own.version() } else { settings.service_version() },
+            program_format: own.format().number().into(),
+            format_in_force: if is_alone { own } else { &settings.service }.format().number().into(),
+            version_since: settings.version_since,
+            is_upgrade_held: settings.is_upgrade_held,
+            needs_previous_version: restarts_from < settings.version_since,
+            upgrade_waits: upgrade.filter(|upgrade| !upgrade.is_ready()).map(|upgrade| upgrade.to_string()),
+            packet_max: self.out.packet_max() as u64,
+            cluster: if self.peers.cluster().is_complete() { self.peers.cluster().0 } else { 0 },
+            settings: if settings.is_complete() { values.into() } else { Vec::new() },
+            skipped: settings.skipped.keys().copied().collect(),
+            revoked: settings.revoked.clone(),
+            quota: Some(QuotaStatus {
+                bytes: quota.bytes(),
+                used: self.intake.quota().used(),
+                is_explicit: quota.explicit.is_some(),
+            }),
+            halted: self.execution.halted(),
+            halted_position: self.execution.halt().map_or(0, |halt| halt.position.into()),
+            diverged_at: divergence.diverged_at(),
+            missing_room: self.missing_room.clone(),
+            is_repair_held: divergence.is_repair_held(),
+            is_compared: divergence.is_compared(),
+            disputed_at: divergence.disputed_at(),
+            confirmed: divergence.confirmed(),
+            difference: divergence.difference().cloned(),
+            build: self.config.build,
+            clock_jump_s: self.time.refused_own_s(),
+            median_jump_s: self.time.refused_median_s(),
+            agreed_ahead_s: self.time.agreed_ahead_s(now, self.leader),
+            node: u32::from(self.config.me.node().0),
+            incarnation: self.config.me.incarnation().0,
+            mode: self.config.mode.name().to_owned(),
+            role: role.to_owned(),
+            term: raft.term(),
+            leader: raft.leader().map_or(0, |leader| u32::from(leader.node().0)),
+            first: log.first(),
+            last: self.repair.map_or(log.last(), Repair::last),
+            commit: raft.commit(),
+            applied: self.execution.applied(),
+            unordered: self.bodies.unordered().len() as u64,
+            pending: self.leader.map_or(0, Leader::pending) as u64,
+            missing: self.bodies.missing() as u64,
+            peers: peers.collect(),
+            counters: node_counters.chain(server_counters).map(|(name, value)| CounterValue { name, value }).collect(),
+            histograms: Vec::new(),
+            voters: voters.map(|voter| u32::from(voter.node().0)).collect(),
+            durability: String::new(),
+            service: String::new(),
+            group: self.config.group.0,
+            state_hash: None,
+            premature_pair: None,
+            epoch: raft.committed_membership().epoch,
+            election: (self.config.mode != Mode::Unreplicated).then(|| self.election.status(now)),
+            behind_us: self.execution.up_to_date_at().map(|at| now.since(at).as_micros() as u64),
+            not_ready: self.not_ready().map(|not_ready| not_ready.to_string()),
+            boot_id: None,
+            hears_data: false,
+            has_heard_data: false,
+            is_changing: raft.is_membership_uncommitted() || log.settings_since() > raft.commit(),
+            awaited: raft.committed_membership().awaited.iter().map(|node| node.0.into()).collect(),
+        }
+    }
+
+    /// Reports the version of the service that the log has activated last, even if the activating
+    /// entry is not committed. Using only committed entries would be no more accurate, because
+    /// after a restart the commit index starts far behind.
+    pub(crate) fn service(&self) -> ServiceReport {
+        let is_alone = self.config.mode == Mode::Unreplicated;
+        let service = if is_alone { self.config.service.own() } else { &self.raft.settings().service };
+        ServiceReport { in_force: (service.version() > 0).then(|| Arc::clone(service)) }
+    }
+
+    /// Returns the time until which the node counts as ready, unless something changes; `None` if
+    /// it is not ready. A ready node is healthy, knows a leader, and has executed the committed
+    /// log, apart from a small lag.
+    pub(crate) fn ready_until(&self) -> Option<Instant> {
+        if self.config.mode == Mode::Unreplicated {
+            return Some(Instant::FAR_FUTURE);
+        }
+        let reached = self.execution.up_to_date_at()?;
+        self.not_ready().is_none().then(|| reached + LAG_MAX)
+    }
+
+    /// See [`StatusReport::is_serving`].
+    fn is_serving(&self, now: Instant) -> bool {
+        if self.load.stalled_for(now) >= STALL_MAX || self.execution.halted().is_some() {
+            return false;
+        }
+        if self.config.mode == Mode::Unreplicated {
+            return true;
+        }
+        let is_intact_and_led = matches!(self.not_ready(), None | Some(NotReady::NoVote | NotReady::Leaving));
+        is_intact_and_led && self.raft.commit_is_current() && self.execution.up_to_date_at().is_some()
+    }
+
+    /// Whether this node is out of contact with at least one member. That is the case if it knows
+    /// no leader, or has never heard from some member. On the leader, a member that has gone silent
+    /// also counts.
+    pub(crate) fn misses_a_member(&self, now: Instant) -> bool {
+        let is_silent = Leader::silence(self.leader, now);
+        let is_missed =
+            |member| self.raft.leader().is_none() || self.peers.boot_id(member).is_none() || is_silent(member);
+        self.peers.members().iter().copied().any(is_missed)
+    }
+
+    /// The reason why the node is not ready, apart from lag in executing the log; `None` if there
+    /// is no such reason.
+    fn not_ready(&self) -> Option<NotReady> {
+        let in_membership = |membership| NotReady::in_membership(membership, self.config.me);
+        if self.config.mode == Mode::Unreplicated {
+            None
+        } else if self.peers.stale_store().is_some() {
+            Some(NotReady::StaleStore)
+        } else if let Some(repair) = self.repair {
+            Some(NotReady::Damaged(repair.position()))
+        } else if self.execution.divergence().is_repair_held() {
+            Some(NotReady::RepairHeld)
+        } else if self.execution.divergence().diverged_at().is_some() {
+            Some(NotReady::Diverged)
+        } else if let Some(index) = self.execution.halted() {
+            Some(NotReady::Halted(index))
+        } else if self.raft.leader().is_none() {
+            Some(NotReady::NoLeader)
+        } else {
+            in_membership(self.raft.committed_membership()).or_else(|| in_membership(self.raft.membership()))
+        }
+    }
+
+    /// The members of the group, by the latest committed membership in this node's log.
+    pub(crate) fn members(&self) -> MembersReport {
+        let is_alone = self.config.mode == Mode::Unreplicated;
+        let leader = if is_alone { Some(self.config.me) } else { self.raft.leader() }.map(MemberId::node);
+        let membership = self.peers.located(self.raft.committed_membership());
+        MembersReport {
+            group: self.config.group,
+            cluster: self.peers.cluster(),
+            membership,
+            leader,
+            term: self.raft.term(),
+            config_index: self.raft.log().config_index(),
+            has_later_membership: self.raft.is_membership_uncommitted(),
+        }
+    }
+}

@@ -1,0 +1,236 @@
+//! How far the WAL has grown, and how far it may be compacted (protocol.md §7.4, §7.18).
+//!
+//! Checkpoints are frequent, and a follower that misses compacted entries has to fetch all tables.
+//! So the WAL retains entries for a while after a checkpoint has covered them.
+
+use std::collections::VecDeque;
+
+use crate::config::SnapshotLimits;
+use crate::id::{LogIndex, Term};
+use crate::log::LogRecord;
+use crate::log::entry::ENTRY_LEN;
+use crate::snapshot::SnapshotInfo;
+use crate::storage::{Journal, Terms};
+
+/// How much WAL is retained for followers, as a multiple of the growth that triggers a checkpoint.
+const RETAINED: u64 = 8;
+/// Maximum number of compaction points. At this limit, every second one is forgotten.
+const POINTS_MAX: usize = 1024;
+
+/// The size of a range of log entries.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct Growth {
+    bytes: u64,
+    entries: u64,
+}
+
+impl Growth {
+    /// Whether this is at least `times` the threshold in `limits`, in bytes or in entries.
+    pub(crate) fn reaches(self, limits: &SnapshotLimits, times: u64) -> bool {
+        self.bytes >= (limits.after_bytes as u64).saturating_mul(times)
+            || self.entries >= limits.after_entries.saturating_mul(times)
+    }
+
+    fn add(&mut self, other: Self) {
+        self.bytes += other.bytes;
+        self.entries += other.entries;
+    }
+}
+
+/// An entry up to which the WAL can be compacted, because a saved state covers it.
+#[derive(Clone, Copy, Debug)]
+struct Point {
+    index: LogIndex,
+    term: Term,
+    /// The entries between this one and the newest saved state.
+    later: Growth,
+}
+
+/// The core's account of its WAL.
+#[derive(Debug, Default)]
+pub(crate) struct Wal {
+    /// The entries written since the last successful save started.
+    unsaved: Growth,
+    /// Sorted by index.
+    points: VecDeque<Point>,
+    /// Entries up to this index are no longer retained for followers.
+    released: LogIndex,
+    /// The storage was told to drop the entries up to this index.
+    compacted: LogIndex,
+    /// The last index of a damaged part, which a saved state has to replace.
+    damaged_up_to: LogIndex,
+}
+
+impl Wal {
+    /// Creates the account of a WAL with these `terms`, for a node that starts from the state `saved`.
+    pub(crate) fn new(terms: &Terms, saved: Option<SnapshotInfo>) -> Self {
+        let mut wal = Self { compacted: terms.base().0, ..Self::default() };
+        if let Some(info) = saved {
+            wal.add_point(info);
+            if terms.is_replaced_by((info.index, info.term)) {
+                wal.release();
+            }
+        }
+        wal
+    }
+
+    /// Adds compaction points among the entries that earlier processes have retained, so that these
+    /// age as if the node had kept running. Otherwise the WAL would grow with every restart.
+    pub(crate) fn measure_retained(&mut self, terms: &Terms, journal: &dyn Journal) {
+        let Some(&Point { index: saved, .. }) = self.points.front().filter(|point| point.index > self.released) else {
+            return;
+        };
+        let unsaved_bytes = journal.size_after(saved);
+        for step in 1..RETAINED {
+            let entries = (saved - self.compacted) * step / RETAINED;
+            let index = saved - entries;
+            let bytes = journal.size_after(index).saturating_sub(unsaved_bytes);
+            if let Some(term) = terms.term_at(index) {
+                self.points.push_front(Point { index, term, later: Growth { bytes, entries } });
+            }
+        }
+    }
+
+    #[inline]
+    pub(crate) fn append(&mut self, record: &LogRecord) {
+        self.unsaved.add(Growth { bytes: (ENTRY_LEN + record.body.len()) as u64, entries: 1 });
+    }
+
+    pub(crate) fn unsaved(&self) -> Growth {
+        self.unsaved
+    }
+
+    /// Whether execution must wait for a running save. Overwrites of the same rows add no changes in
+    /// memory, so nothing else would stop the WAL from filling the disk.
+    pub(crate) fn is_at_limit(&self, limits: &SnapshotLimits) -> bool {
+        self.unsaved.bytes >= limits.unsaved_wal_max
+    }
+
+    pub(crate) fn compacted(&self) -> LogIndex {
+        self.compacted
+    }
+
+    /// Counts the entries `covered` as saved, and releases those that have been retained for long
+    /// enough. `limits` are those for checkpoints.
+    pub(crate) fn cover(&mut self, covered: Growth, limits: &SnapshotLimits) {
+        self.unsaved.bytes = self.unsaved.bytes.saturating_sub(covered.bytes);
+        self.unsaved.entries = self.unsaved.entries.saturating_sub(covered.entries);
+
+        for point in &mut self.points {
+            point.later.add(covered);
+            if point.later.reaches(limits, RETAINED) && point.later.bytes >= limits.journal_kept_min as u64 {
+                self.released = self.released.max(point.index);
+            }
+        }
+    }
+
+    /// Permits compaction up to a saved state: immediately for a snapshot, later for a checkpoint.
+    pub(crate) fn add_point(&mut self, info: SnapshotInfo) {
+        if info.index <= self.compacted {
+            return;
+        }
+        if self.points.len() >= POINTS_MAX {
+            self.points = self.points.iter().copied().skip(1).step_by(2).collect();
+        }
+
+        let at = self.points.partition_point(|point| point.index < info.index);
+        self.points.insert(at, Point { index: info.index, term: info.term, later: Growth::default() });
+        if !info.is_checkpoint() || self.is_damaged() {
+            self.released = self.released.max(info.index);
+        }
+    }
+
+    /// Stops retaining the entries that are covered so far.
+    pub(crate) fn release(&mut self) {
+        self.released = self.released.max(self.points.back().map_or(0, |point| point.index));
+    }
+
+    /// Whether [`Self::compact`] may find anything.
+    #[inline]
+    pub(crate) fn has_released(&self) -> bool {
+        self.released > self.compacted
+    }
+
+    /// Returns the last entry to drop, if there is a new one at or before `limit`.
+    pub(crate) fn compact(&mut self, limit: LogIndex) -> Option<(LogIndex, Term)> {
+        let count = self.points.partition_point(|point| point.index <= limit.min(self.released));
+        let point = self.points.drain(..count).next_back()?;
+        self.compacted = point.index;
+        Some((point.index, point.term))
+    }
+
+    pub(crate) fn mark_damaged(&mut self, last: LogIndex) {
+        self.damaged_up_to = last;
+        self.release();
+    }
+
+    pub(crate) fn is_damaged(&self) -> bool {
+        self.damaged_up_to > self.compacted
+    }
+
+    pub(crate) fn damaged_up_to(&self) -> LogIndex {
+        self.damaged_up_to
+    }
+
+    /// Notes that the log ends at `last`, since a new leader may have shortened the damaged part.
+    pub(crate) fn set_last(&mut self, last: LogIndex) {
+        self.damaged_up_to = self.damaged_up_to.min(last);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::Bytes;
+    use r2p2::Instant;
+
+    use super::*;
+    use crate::log::entry::Entry;
+    use crate::storage::MemoryJournal;
+
+    fn checkpoint(index: LogIndex) -> SnapshotInfo {
+        SnapshotInfo { id: 0, index, term: 1, len: 0 }
+    }
+
+    /// Saves a checkpoint of 10 more entries without bytes, and returns the index of the compaction.
+    fn save(wal: &mut Wal, index: LogIndex, journal_kept_min: usize) -> Option<LogIndex> {
+        let limits = SnapshotLimits { after_entries: 10, journal_kept_min, ..SnapshotLimits::default() };
+        wal.cover(Growth { bytes: 0, entries: 10 }, &limits);
+        wal.add_point(checkpoint(index));
+        wal.compact(LogIndex::MAX).map(|(index, _)| index)
+    }
+
+    #[test]
+    fn entries_outlast_eight_checkpoints_and_a_minimum_of_bytes() {
+        let mut wal = Wal::default();
+        assert!((1..=RETAINED).all(|number| save(&mut wal, 10 * number, 0).is_none()));
+        assert_eq!(save(&mut wal, 90, 0), Some(10));
+
+        assert!((10..3000).all(|number| save(&mut wal, 10 * number, 1).is_none()));
+        assert!(wal.points.len() <= POINTS_MAX);
+        assert_eq!(save(&mut wal, 30_000, 0), Some(29_920));
+    }
+
+    #[test]
+    fn a_restart_drops_nothing_and_retained_entries_age_by_their_real_sizes() {
+        // Nearly all bytes are in the first 200 of 800 entries.
+        let mut journal = MemoryJournal::default();
+        for index in 1..=800 {
+            let body = Bytes::from(vec![0; if index <= 200 { 10_000 } else { 0 }]);
+            let record = LogRecord { term: 1, entry: Entry::term_start(), body, at: Instant::ZERO };
+            journal.put_record(index, (&record).into());
+        }
+
+        let mut wal = Wal::new(journal.terms(), Some(checkpoint(800)));
+        wal.measure_retained(journal.terms(), &journal);
+        assert_eq!(wal.compact(LogIndex::MAX), None);
+        assert_eq!(save(&mut wal, 810, 500_000), Some(100));
+    }
+
+    #[test]
+    fn a_received_snapshot_releases_the_entries_of_earlier_checkpoints() {
+        let mut wal = Wal::default();
+        wal.add_point(SnapshotInfo { id: 7, ..checkpoint(50) });
+        assert_eq!(save(&mut wal, 10, 0), Some(50));
+        assert_eq!(save(&mut wal, 50, 0), None);
+    }
+}
