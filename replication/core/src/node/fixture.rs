@@ -152,9 +152,16 @@ impl Parts {
         self.extend(vec![entry(seq, replier)]);
     }
 
+    /// As a durable node, puts the next batch into the outbox, if one is due.
+    pub(super) fn write_batch(&mut self) {
+        let limit = self.replica.compaction_limit(self.execution.applied());
+        let compacted = self.snapshots.compaction(limit, self.replica.raft().log());
+        self.replica.persist(compacted, self.snapshots.wal_mut(), &mut self.out);
+    }
+
     /// Writes the next batch, and reports it persisted.
     pub(super) fn persist(&mut self) {
-        self.replica.persist(&mut self.snapshots, &self.execution, &mut self.out);
+        self.write_batch();
         let Some(Output::Persist(batch)) = self.outputs().pop() else { panic!("no batch is written") };
         if let Some((index, term)) = self.replica.persisted_up_to(batch.number, &mut self.out) {
             self.step(|raft| raft.persisted_up_to(index, term));

@@ -81,7 +81,8 @@ pub(crate) fn settle(parts: &mut Parts, repair: &mut Repair) -> bool {
         return true;
     }
     parts.snapshots.advance(&parts.execution, &parts.bodies, context!(parts));
-    parts.replica.persist_without_compaction(&mut parts.snapshots, &mut parts.out);
+    // The journal must stay as it is during a repair, so nothing is compacted.
+    parts.replica.persist(None, parts.snapshots.wal_mut(), &mut parts.out);
     parts.observe_load(None);
     false
 }

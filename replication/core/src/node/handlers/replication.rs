@@ -126,7 +126,7 @@ pub(crate) fn settle(parts: &mut Parts) -> bool {
     parts.snapshots.advance(&parts.execution, &parts.bodies, cx);
     // A direct read needs a new read index if another leader has replaced the entry at its index.
     parts.is_unsettled |= parts.out.counters().direct_reads_displaced > displaced;
-    parts.replica.persist(&mut parts.snapshots, &parts.execution, &mut parts.out);
+    persist(parts);
     parts.is_unsettled |= parts.log_reader.read_if_wished(&mut parts.replica, &mut parts.out);
     parts.observe_load(parts.leader.as_ref().map(Leader::pending));
     is_checked && is_steady(parts)
@@ -315,6 +315,17 @@ fn acknowledge(parts: &mut Parts) {
         ack.disk_size = parts.intake.quota().disk_size();
     }
     parts.follower.acknowledge(ack, gaps, &parts.peers, cx);
+}
+
+/// Gives the disk of a durable node one batch with all changes. The batch also drops the entries that
+/// a saved state has made needless.
+fn persist(parts: &mut Parts) {
+    if !parts.config.durable {
+        return;
+    }
+    let limit = parts.replica.compaction_limit(parts.execution.applied());
+    let compacted = parts.snapshots.compaction(limit, parts.replica.raft().log());
+    parts.replica.persist(compacted, parts.snapshots.wal_mut(), &mut parts.out);
 }
 
 /// Handles the disk's report that the journal batches up to `number` are persisted.

@@ -174,7 +174,7 @@ mod tests {
     fn a_cluster_that_a_node_has_founded_outlasts_a_restart_and_the_settings_in_its_log() {
         let mut parts = Parts::new(|config| config.durable = true);
         parts.peers.belonging.found(&mut parts.replica, &mut parts.out);
-        parts.replica.persist(&mut parts.snapshots, &parts.execution, &mut parts.out);
+        parts.write_batch();
         let Some(Output::Persist(batch)) = parts.out.pop() else { panic!("the id is not stored") };
         let stored = Stored { boot_ids: batch.boot_ids, ..Stored::default() };
         let mut restarted = Belonging::new(&parts.config, &stored, &mut parts.replica, &mut parts.out);

@@ -9,6 +9,9 @@
 //! 3. [`Replica::take_role_change`] tells whether term or role have changed.
 //!
 //! [`Replica::check`] fails if a step was left unfinished.
+//!
+//! The replica knows nothing of snapshots. It counts what it writes in a [`Wal`], and is told how far
+//! to compact the journal. [`log_reader`] reads old entries back.
 
 pub(super) mod log_reader;
 mod persistence;
@@ -20,6 +23,7 @@ use r2p2::Instant;
 use raft::eraftpb::{Message as RaftMessage, MessageType};
 
 use self::persistence::Persistence;
+use self::wal::Wal;
 use crate::config::NodeConfig;
 use crate::consensus::{Consensus, Role, Unstable};
 use crate::id::{LogIndex, MemberId, NodeId, Term};
@@ -30,7 +34,6 @@ use crate::node::output::Outbox;
 use crate::node::output::status::Queue;
 use crate::node::requests::bodies::Bodies;
 use crate::node::requests::execution::Execution;
-use crate::node::snapshots::Snapshots;
 use crate::storage::hashes::Outcome;
 use crate::storage::starts::Starts;
 use crate::storage::{HardState, PeerStorage, StoredRecord};
@@ -360,34 +363,33 @@ impl Replica {
 
 /// Persistence of the log and the Raft state on disk.
 impl Replica {
-    /// Gives the driver everything that must be persisted and has changed since the last call, as
-    /// one journal batch.
-    pub(super) fn persist(&mut self, snapshots: &mut Snapshots, execution: &Execution, out: &mut Outbox) {
-        if !self.config.durable {
-            return;
-        }
+    /// The last entry that the journal may drop once a saved state covers it. The node has executed
+    /// the log up to `applied`.
+    pub(super) fn compaction_limit(&self, applied: LogIndex) -> LogIndex {
         // The journal must keep the entries that are neither executed nor in memory.
-        let (log, applied) = (self.raft.log(), execution.applied());
+        let log = self.raft.log();
         let is_replaying = applied + 1 < log.first();
         let limit = if is_replaying { applied.max(log.oldest() - 1) } else { LogIndex::MAX };
         guard!("compact-journal-during-replay", self.raft.applicable() > limit);
-        let compacted = snapshots.compaction(self.raft.applicable().min(limit), log);
+        self.raft.applicable().min(limit)
+    }
+
+    /// Gives the driver everything that a durable node must persist and has changed since the last
+    /// call, as one journal batch, and counts its records in `wal`.
+    ///
+    /// The batch drops the entries up to `compacted`, which must not exceed
+    /// [`Self::compaction_limit`].
+    pub(super) fn persist(&mut self, compacted: Option<(LogIndex, Term)>, wal: &mut Wal, out: &mut Outbox) {
         if let Some((index, _)) = compacted {
             self.forget_journal_up_to(index);
         }
-        self.persistence.persist(&self.raft, compacted, snapshots, out);
+        self.persistence.persist(&self.raft, compacted, wal, out);
     }
 
     /// Holds acknowledgements back until the next journal batch is persisted. The restored log
     /// continues from a snapshot that the journal does not record yet.
     pub(super) fn await_snapshot_in_journal(&mut self) {
         self.persistence.await_new_base();
-    }
-
-    /// Gives the driver the pending changes to persist, like [`Self::persist`], but never compacts
-    /// the journal. For a node that repairs its storage, whose journal must stay as it is.
-    pub(super) fn persist_without_compaction(&mut self, snapshots: &mut Snapshots, out: &mut Outbox) {
-        self.persistence.persist(&self.raft, None, snapshots, out);
     }
 
     /// Rewrites `records` that the storage has lost, from the index `first` on. If `records` is
@@ -605,7 +607,7 @@ mod tests {
         parts.snapshots.keep(START, crate::snapshot::SnapshotInfo { id: 9, index: 6, term: 1, len: 9 });
         for (applied, oldest) in [(3, 1), (4, 5)] {
             parts.execution.handle_applied(START, applied);
-            parts.replica.persist(&mut parts.snapshots, &parts.execution, &mut parts.out);
+            parts.write_batch();
             assert_eq!((parts.replica.raft().log().oldest(), parts.outputs().is_empty()), (oldest, oldest == 1));
         }
     }

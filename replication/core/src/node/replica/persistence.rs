@@ -16,12 +16,12 @@
 
 use std::collections::VecDeque;
 
+use super::wal::Wal;
 use crate::consensus::Consensus;
 use crate::id::{LogIndex, MemberId, NodeId, Term};
 use crate::message::{Message, StateHash};
 use crate::node::output::status::Queue;
 use crate::node::output::{Outbox, Output};
-use crate::node::snapshots::Snapshots;
 use crate::storage::hashes::ConfirmedHashes;
 use crate::storage::hashes::Outcome;
 use crate::storage::starts::Starts;
@@ -297,7 +297,7 @@ impl Persistence {
         &mut self,
         raft: &Consensus,
         compacted: Option<(LogIndex, Term)>,
-        snapshots: &mut Snapshots,
+        wal: &mut Wal,
         out: &mut Outbox,
     ) {
         let number = self.number + 1;
@@ -310,7 +310,7 @@ impl Persistence {
         let boot_ids = std::mem::take(&mut self.boot_ids);
         let is_promise = hard_state.is_some() || changed.is_some() || !boot_ids.is_empty() || self.start_in == number;
         let is_repair = self.repaired.is_some();
-        let follows_checkpoint = snapshots.take_new_checkpoint();
+        let follows_checkpoint = wal.take_new_checkpoint();
         let is_due = self.is_overdue || self.starts_afresh || follows_checkpoint;
         if !is_promise && !is_repair && compacted.is_none() && !is_due {
             return;
@@ -325,7 +325,7 @@ impl Persistence {
         let first = changed.unwrap_or(last + 1);
         let mut records = Vec::new();
         for record in (first..=last).filter_map(|index| log.get(index)) {
-            snapshots.written(record);
+            wal.append(record);
             records.push(record.into());
         }
         if is_promise {
@@ -337,11 +337,7 @@ impl Persistence {
         );
         assert_eq!(records.len() as u64, last + 1 - first, "the log keeps records until they are persisted");
         verify!(log.last_term() <= self.hard_state.term, "no entry is stored before its term");
-        verify!(
-            compacted
-                .is_none_or(|(index, _)| index <= raft.commit() && snapshots.restorable().any(|it| it.index >= index)),
-            "the journal drops only entries that a snapshot has"
-        );
+        verify!(compacted.is_none_or(|(index, _)| index <= raft.commit()), "the journal drops only committed entries");
         if let Some(term) = log.term_at(last).filter(|_| first <= last) {
             self.in_flight.push_back(Written { number, first, last, term });
         }
@@ -425,7 +421,7 @@ mod tests {
 
     /// Returns whether a batch was written.
     fn write(persistence: &mut Persistence, parts: &mut Parts) -> bool {
-        persistence.persist(parts.replica.raft(), None, &mut parts.snapshots, &mut parts.out);
+        persistence.persist(parts.replica.raft(), None, &mut Wal::default(), &mut parts.out);
         !parts.outputs().is_empty()
     }
 

@@ -46,7 +46,7 @@ struct Point {
     later: Growth,
 }
 
-/// The core's account of its WAL.
+/// The core's account of its WAL: the replica adds what it writes, and saved states cover that.
 #[derive(Debug, Default)]
 pub(crate) struct Wal {
     /// The entries written since the last successful save started.
@@ -59,6 +59,8 @@ pub(crate) struct Wal {
     compacted: LogIndex,
     /// The last index of a damaged part, which a saved state has to replace.
     damaged_up_to: LogIndex,
+    /// Whether a checkpoint was saved since the last batch.
+    has_new_checkpoint: bool,
 }
 
 impl Wal {
@@ -138,6 +140,15 @@ impl Wal {
         if !info.is_checkpoint() || self.is_damaged() {
             self.released = self.released.max(info.index);
         }
+    }
+
+    pub(crate) fn note_checkpoint(&mut self) {
+        self.has_new_checkpoint = true;
+    }
+
+    /// Whether a checkpoint was saved since the last call.
+    pub(super) fn take_new_checkpoint(&mut self) -> bool {
+        std::mem::take(&mut self.has_new_checkpoint)
     }
 
     /// Stops retaining the entries that are covered so far.

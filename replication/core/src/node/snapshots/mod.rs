@@ -37,7 +37,7 @@ use crate::applier::Work;
 use crate::config::{NodeConfig, SnapshotLimits};
 use crate::consensus::Consensus;
 use crate::id::{LogIndex, MemberId, Term};
-use crate::log::{Log, LogRecord};
+use crate::log::Log;
 use crate::message::{Hold, Message, SnapshotChunk, SnapshotFetch, SnapshotMissing};
 use crate::node::context::Context;
 use crate::node::output::status::Queue;
@@ -73,8 +73,6 @@ pub(super) struct Snapshots {
     wal: Wal,
     pacer: Pacer,
     disk: Disk,
-    /// Whether a checkpoint was saved since the last WAL batch.
-    has_new_checkpoint: bool,
     is_execution_paused: bool,
     /// Number of chunks that the store is reading. It is limited because replication has priority.
     reads: usize,
@@ -123,7 +121,6 @@ impl Snapshots {
             wal: Wal::default(),
             pacer: Pacer::new(now, checkpoint_limits.after_bytes as u64),
             disk: Disk::default(),
-            has_new_checkpoint: false,
             is_execution_paused: false,
             reads: 0,
         }
@@ -348,7 +345,7 @@ impl Snapshots {
         if info.is_checkpoint() {
             out.counters_mut().checkpoints_saved += 1;
             self.pacer.finish(now, growth);
-            self.has_new_checkpoint = true;
+            self.wal.note_checkpoint();
         } else {
             out.counters_mut().snapshots_taken += 1;
         }
@@ -470,10 +467,10 @@ impl Snapshots {
 
 /// The WAL.
 impl Snapshots {
-    /// Counts a record that is given to the storage.
+    /// The account in which the replica counts the records that it gives to the storage.
     #[inline]
-    pub(super) fn written(&mut self, record: &LogRecord) {
-        self.wal.append(record);
+    pub(super) fn wal_mut(&mut self) -> &mut Wal {
+        &mut self.wal
     }
 
     /// Returns the last entry that the WAL may now drop, if that has advanced.
@@ -496,17 +493,18 @@ impl Snapshots {
                 .iter()
                 .any(|info| self.catalog.newest_index() < info.index && info.index <= limit.min(held))
         );
-        self.wal.compact(limit.min(held).min(self.catalog.newest_index()))
+
+        let compacted = self.wal.compact(limit.min(held).min(self.catalog.newest_index()));
+        verify!(
+            compacted.is_none_or(|(index, _)| self.restorable().any(|it| it.index >= index)),
+            "the journal drops only entries that a snapshot has"
+        );
+        compacted
     }
 
     /// Notes that a received snapshot has replaced the whole log.
     pub(super) fn log_replaced(&mut self) {
         self.wal.cover(self.wal.unsaved(), &self.checkpoint_limits);
-    }
-
-    /// Whether a checkpoint was saved since the last call.
-    pub(super) fn take_new_checkpoint(&mut self) -> bool {
-        std::mem::take(&mut self.has_new_checkpoint)
     }
 
     /// Arranges for a saved state to replace a damaged WAL that ends at `last`. Returns true if the
