@@ -141,14 +141,13 @@ use crate::service::{Class, UnixTime};
 use crate::snapshot::{SnapshotInfo, SnapshotStoreEvent};
 use crate::storage::{DiskSpace, Journal, MemoryJournal, StorageError, Stored};
 
-pub use admin::changes::CommandError;
 pub use hovercraft_multicast::CounterValue;
 pub use output::histogram::Histogram;
 pub use output::status::{
     Damage, Difference, ElectionStatus, LAG_MAX, MissingRoom, PeerStatus, Queue, QuotaStatus, STALL_MAX, StatusReport,
     Waits,
 };
-pub use output::{AdminRequest, ChangedReplies, Counters, Destination, Output, StopReason};
+pub use output::{AdminRequest, ChangedReplies, CommandError, Counters, Destination, Output, StopReason};
 pub use roles::clocks::CLOCK_JUMP_MAX;
 pub use snapshots::{Meta as SnapshotMeta, cluster_of_snapshot, for_new_group, service_of_snapshot};
 

@@ -7,8 +7,9 @@ use crate::consensus::Consensus;
 use crate::id::{LogIndex, MemberId};
 use crate::log::LogRecord;
 use crate::log::entry::EntryKind;
-use crate::node::admin::changes::{Change, Changes, CommandError};
+use crate::node::admin::changes::{Change, Changes};
 use crate::node::context::context;
+use crate::node::output::CommandError;
 use crate::node::parts::Parts;
 
 /// Carries out a change of the membership, the cluster's settings or the leader. Returns a member

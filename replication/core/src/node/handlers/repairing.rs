@@ -4,8 +4,9 @@
 use super::{commands, messages, snapshot_store};
 use crate::id::MemberId;
 use crate::message::Message;
-use crate::node::admin::changes::{Change, CommandError};
+use crate::node::admin::changes::Change;
 use crate::node::context::context;
+use crate::node::output::CommandError;
 use crate::node::output::deadline::Deadline;
 use crate::node::parts::Parts;
 use crate::node::recovery::repair::Repair;

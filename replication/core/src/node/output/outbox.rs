@@ -12,7 +12,9 @@ use r2p2::server::write_response;
 use r2p2::wire::{BASE_PACKET_MAX, Extensions, Header, MessageType, Policy};
 use r2p2::{Address, Digest};
 
-use super::{AdminRequest, Counters, Destination, Output, StopReason};
+use super::admin_request::AdminRequest;
+use super::counters::Counters;
+use super::work::{Destination, Output, StopReason};
 use crate::applier::Work;
 use crate::config::{Mode, NodeConfig};
 use crate::id::{ClusterId, GroupId, MemberId, NodeId, Term};

@@ -35,6 +35,16 @@ pub(crate) enum Needed {
     Entry(LogIndex, Term),
 }
 
+impl Needed {
+    /// Names this missing part of the storage for the operator.
+    pub(super) fn describe(self) -> String {
+        match self {
+            Self::Snapshot(index, _) => format!("the snapshot or file of tables with the entries up to {index}"),
+            Self::Entry(index, term) => format!("entry {index} of term {term}"),
+        }
+    }
+}
+
 /// A log that is being restored, from its first entry to its last.
 pub(crate) struct Restoration {
     config: Arc<NodeConfig>,

@@ -37,9 +37,8 @@ use crate::config::NodeConfig;
 use crate::id::{LogIndex, MemberId};
 use crate::log::read_cache;
 use crate::message::{Holding, RepairReply};
-use crate::node::CommandError;
-use crate::node::output::Outbox;
 use crate::node::output::status::Damage;
+use crate::node::output::{CommandError, Outbox};
 use crate::node::peers::Peers;
 use crate::node::replica::Replica;
 use crate::node::snapshots::Transfer;
@@ -82,7 +81,7 @@ impl Repair {
         restoration: Restoration,
         out: &mut Outbox,
     ) -> Result<Self, StorageError> {
-        let what = restoration.needed().map(describe).unwrap_or_default();
+        let what = restoration.needed().map(Needed::describe).unwrap_or_default();
         if !restoration.has_others() {
             return Err(StorageError::Damaged(format!("{what} cannot be read, and the group has no other member")));
         }
@@ -118,7 +117,7 @@ impl Repair {
     /// Describes the lost data that the repair of this node's damaged storage needs next; `None` if
     /// it needs none.
     pub(crate) fn lost_data(&self) -> Option<String> {
-        self.restoration.needed().map(describe)
+        self.restoration.needed().map(Needed::describe)
     }
 
     /// Index of the entry or snapshot that the repair needs next; the last index of the log if
@@ -336,14 +335,6 @@ impl Repair {
         let searched = self.search.as_ref().map(Search::index);
         invariant!(searched.is_none_or(|index| index == self.position()), "entry {searched:?} is searched in vain");
         Ok(())
-    }
-}
-
-/// Names a missing part of the storage for the operator.
-fn describe(needed: Needed) -> String {
-    match needed {
-        Needed::Snapshot(index, _) => format!("the snapshot or file of tables with the entries up to {index}"),
-        Needed::Entry(index, term) => format!("entry {index} of term {term}"),
     }
 }
 

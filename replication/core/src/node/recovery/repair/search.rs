@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use r2p2::Instant;
 
-use super::describe;
 use crate::config::NodeConfig;
 use crate::id::{LogIndex, MemberId, NodeId, Term};
 use crate::membership::Membership;
@@ -209,7 +208,7 @@ impl Search {
             };
             format!("{} {reply}", member.node())
         };
-        let (node, what) = (self.me.node(), describe(self.needed));
+        let (node, what) = (self.me.node(), self.needed.describe());
         let replies = members.iter().map(reply).collect::<Vec<_>>().join(", ");
         let holdings = || members.iter().map(|member| self.answers.get(&member.node()));
         if holdings().any(|holding| holding == Some(&Holding::Compacted)) {
