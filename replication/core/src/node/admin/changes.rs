@@ -273,7 +273,7 @@ impl Changes<'_> {
         let located = self.peers.located(self.raft().membership());
         let at = located.get(id).ok_or(ChangeError::Unknown(id.node()))?.addresses.peers;
         let has_name = applicant.name.is_some() && located.names.get(&id) == applicant.name.as_ref();
-        let runs = id == self.config.me || self.must_lead()?.replicator().may_run(self.now, id);
+        let runs = id == self.config.me || self.must_lead()?.followers().may_run(self.now, id);
         if !applicant.join && at != applicant.addresses.peers && !has_name {
             Err(ChangeError::Elsewhere(id, at).into())
         } else if runs {
@@ -323,7 +323,7 @@ impl Changes<'_> {
     /// Returns the best target for a leader transfer: the follower with the longest log among those
     /// that keep up and may lead. `None` if there is none, or if this node is not the leader.
     pub(crate) fn successor(&self) -> Option<MemberId> {
-        self.leader?.replicator().successor(self.now, self.raft())
+        self.leader?.followers().successor(self.now, self.raft())
     }
 
     /// Whether no membership change needs a further step: the membership is not joint, and no
@@ -351,9 +351,10 @@ impl Changes<'_> {
                 self.membership(&next).ok()
             };
         }
-        let (replicator, last) = (self.leader?.replicator(), self.raft().log().last());
+        let followers = self.leader?.followers();
+        let last = self.raft().log().last();
         let mut learners = membership.members.iter().filter(|(_, member)| member.role == WANTS_VOTE);
-        let (ready, _) = learners.find(|(id, _)| replicator.has_caught_up(self.now, **id, last))?;
+        let (ready, _) = learners.find(|(id, _)| followers.has_caught_up(self.now, **id, last))?;
         self.membership(&membership.promoting(*ready).ok()?).ok()
     }
 
@@ -362,8 +363,7 @@ impl Changes<'_> {
     pub(crate) fn membership(&self, next: &Membership) -> Result<Change, CommandError> {
         let within = self.config.timing.election_min();
         let (now, leader) = (self.now, self.must_lead()?);
-        let heard: BTreeSet<MemberId> =
-            leader.replicator().acknowledging(now, within).chain([self.config.me]).collect();
+        let heard: BTreeSet<MemberId> = leader.followers().acknowledging(now, within).chain([self.config.me]).collect();
         if !next.is_quorum(|id| heard.contains(&id)) {
             let removed = self.raft().membership().members.iter().find(|(id, member)| {
                 next.get(**id).is_none_or(|then| then.role == MemberRole::Leaving && then.role != member.role)
@@ -495,9 +495,9 @@ impl Changes<'_> {
 
     /// Returns the change that adapts the default quota to the disks of the voters, if one is needed.
     pub(crate) fn derive_quota(&self, own_disk_size: Option<u64>) -> Result<Change, CommandError> {
-        let replicator = self.must_lead()?.replicator();
+        let followers = self.must_lead()?.followers();
         let disk_size =
-            |voter| if voter == self.config.me { own_disk_size } else { replicator.follower(voter)?.disk_size() };
+            |voter| if voter == self.config.me { own_disk_size } else { followers.get(voter)?.reported().disk_size() };
 
         let current = self.raft().settings();
         match current.quota.derive(self.raft().membership().incoming().map(disk_size)) {
@@ -564,8 +564,8 @@ impl Changes<'_> {
             return refused(format!("the service has not panicked on its operation {position}"));
         }
         for peer in self.peers.members() {
-            let follower = leader.replicator().follower(*peer);
-            match follower.and_then(|follower| follower.heard().map(|_| follower.applied())) {
+            let follower = leader.followers().get(*peer);
+            match follower.and_then(|follower| follower.heard().map(|_| follower.reported().applied())) {
                 None => {
                     let peer = peer.node();
                     return refused(format!(

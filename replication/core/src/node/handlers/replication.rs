@@ -358,7 +358,7 @@ pub(super) fn handle_ack(parts: &mut Parts, from: MemberId, term: Term, ack: &Ap
     }
     guard!("ack-of-earlier-term", term < ours && parts.leader.is_some());
     let Some(leader) = parts.leader.as_mut().filter(|_| term == ours) else { return };
-    let in_step = leader.replicator().in_step();
+    let in_step = leader.followers().in_step();
     let Some(counted) = leader.note_ack(from, ack, context!(parts)) else { return };
     if ack.read_question != 0 {
         parts.reads.handle_question(from.node(), parts.peers.process_of(from).1, ack.read_question);
@@ -372,7 +372,7 @@ pub(super) fn handle_ack(parts: &mut Parts, from: MemberId, term: Term, ack: &Ap
     }
     let Some(leader) = &mut parts.leader else { return };
     let is_in_step = leader.replicator_mut().follow_up_on_ack(from, ack, context!(parts));
-    if ack.heartbeat || ack.reject.is_some() || !is_in_step || leader.replicator().in_step() != in_step {
+    if ack.heartbeat || ack.reject.is_some() || !is_in_step || leader.followers().in_step() != in_step {
         parts.unsettle();
     }
     parts.is_unsettled |= parts.raft().commit() > commit || waits_for_room(parts);
@@ -425,6 +425,6 @@ pub(crate) fn handle_applied(parts: &mut Parts, at: Instant, index: LogIndex) {
         Some(leader) => leader.handle_applied(at, index),
         None => parts.follower.note_replies(at, answered),
     }
-    let held = parts.leader.as_ref().and_then(|leader| leader.replicator().held(now));
+    let held = parts.leader.as_ref().and_then(|leader| leader.followers().held(now));
     parts.replica.compact(index, held.into_iter().chain(parts.snapshots.disk().held()).min());
 }

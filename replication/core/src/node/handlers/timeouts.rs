@@ -33,7 +33,7 @@ pub(crate) fn next_of_operations(parts: &Parts, deadline: Deadline) -> Deadline 
     };
     let aggregator_due = parts.out.aggregator().and_then(|_| leader.aggregator_due(parts.raft()));
     deadline
-        .or(leader.replicator().next_retransmission(), "retransmit an unacknowledged Append")
+        .or(leader.followers().next_retransmission(), "retransmit an unacknowledged Append")
         .or(aggregator_due, "arm the aggregator, or continue without it")
 }
 

@@ -455,9 +455,9 @@ impl Timekeeper {
         if id == self.config.me {
             return Some(Reading::new(self.own.stated(now), leader.time(now)));
         }
-        let follower = leader.replicator().follower(id)?;
+        let follower = leader.followers().get(id)?;
         let is_silent = follower.heard().is_none_or(|at| now.since(at) > READINGS_TIMEOUT);
-        follower.clock().map(|clock| if is_silent { clock.of_silent_member() } else { clock })
+        follower.reported().clock().map(|clock| if is_silent { clock.of_silent_member() } else { clock })
     }
 
     /// As the leader, returns the wall-clock readings of the voters; `None` unless those of a

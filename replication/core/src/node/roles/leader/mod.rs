@@ -29,7 +29,7 @@ use r2p2::{Digest, Instant};
 use self::aggregation::Aggregation;
 use self::health::{Health, Standstill};
 use self::orderer::{Orderer, Position};
-use self::replicator::Replicator;
+use self::replicator::{Followers, Replicator};
 use self::upgrade::{Offer, Upgrade};
 use super::election::Election;
 use crate::config::{NodeConfig, Timing};
@@ -118,8 +118,8 @@ impl Leader {
     }
 
     /// The followers and their progress.
-    pub(crate) fn replicator(&self) -> &Replicator {
-        &self.replicator
+    pub(crate) fn followers(&self) -> &Followers {
+        self.replicator.followers()
     }
 
     /// Returns the leader's record of each follower's replication progress, so that the caller can
@@ -135,14 +135,14 @@ impl Leader {
 
     /// Whether a quorum was heard within an election timeout.
     pub(crate) fn has_quorum(&self, now: Instant, raft: &Consensus) -> bool {
-        self.replicator.heard_quorum(now, self.config.timing.election_min(), raft)
+        self.followers().heard_quorum(now, self.config.timing.election_min(), raft)
     }
 
     /// Whether a quorum was heard within three heartbeats. That makes it unlikely that another node
     /// leads too, because followers wait for longer before they suspect their leader.
     pub(crate) fn is_unrivalled(&self, now: Instant, raft: &Consensus) -> bool {
         let within = self.config.timing.tick * 3 * Timing::HEARTBEAT_TICKS as u32;
-        self.replicator.heard_quorum(now, within, raft)
+        self.followers().heard_quorum(now, within, raft)
     }
 
     /// Returns a predicate that says whether a follower has acknowledged nothing for an election
@@ -150,7 +150,7 @@ impl Leader {
     pub(crate) fn silence(leader: Option<&Self>, now: Instant) -> impl Fn(MemberId) -> bool {
         move |member| {
             leader.is_some_and(|leader| {
-                leader.replicator.acknowledging(now, leader.config.timing.election_min()).all(|id| id != member)
+                leader.followers().acknowledging(now, leader.config.timing.election_min()).all(|id| id != member)
             })
         }
     }
@@ -196,7 +196,7 @@ impl Leader {
 
     /// Returns the status report about the follower `member`; `None` if it is not a follower.
     pub(crate) fn status_of(&self, now: Instant, member: MemberId) -> Option<PeerStatus> {
-        Some(self.replicator.follower(member)?.status(now, self.orderer.repliers().owed(member.node())))
+        Some(self.followers().get(member)?.status(now, self.orderer.repliers().owed(member.node())))
     }
 
     /// Returns the length and the limit of each queue that can grow in a leader.
@@ -247,7 +247,7 @@ impl Leader {
         }
         let at = Position { last: raft.log().last(), applied: execution.applied(), time: self.time(now) };
         let (entries, is_stalled) =
-            self.orderer.next_batch(at, &self.replicator, intake, execution.backlog_mut(), bodies, cx);
+            self.orderer.next_batch(at, self.replicator.followers(), intake, execution.backlog_mut(), bodies, cx);
         let unapplied = execution.operations_until(at.last + entries.len() as u64);
         self.orderer.follow_service(execution.backlog_mut(), unapplied);
         cx.counters().ordering_stalls += u64::from(is_stalled);
@@ -274,7 +274,7 @@ impl Leader {
     /// node already owes the maximum number of replies.
     pub(crate) fn announce_replier(&mut self, now: Instant, raft: &Consensus, applied: LogIndex) -> Option<NodeId> {
         let at = Position { last: raft.log().last(), applied, time: self.time(now) };
-        self.orderer.announce(now, orderer::Need::TICK_ENTRY, at, &self.replicator)
+        self.orderer.announce(now, orderer::Need::TICK_ENTRY, at, self.replicator.followers())
     }
 
     /// Notes that this node has executed the entries up to `index`, and has sent its replies.
@@ -327,7 +327,7 @@ impl Leader {
         let Some((index, record)) = log.find(identity).and_then(|index| Some((index, log.get(index)?))) else {
             return true;
         };
-        let has_applied = self.replicator.follower(by).is_some_and(|follower| follower.applied() >= index);
+        let has_applied = self.followers().get(by).is_some_and(|follower| follower.reported().applied() >= index);
         if record.entry.request.session.is_none() {
             // When no node remembers a sessionless request any more, the same bytes are a new one.
             // No node remembers a read, but the ForwardIds may be older than the follower's entry.
@@ -400,7 +400,7 @@ impl Leader {
     pub(crate) fn replicate(&mut self, applied: LogIndex, peers: &Peers, reads: &mut Reads, cx: &mut Context<'_>) {
         let (time, replies) = (self.time(cx.now), reads.take_replies());
         let Self { config, orderer, replicator, aggregation, .. } = self;
-        orderer.repliers_mut().measure(cx.now, cx.raft.commit(), replicator.in_step());
+        orderer.repliers_mut().measure(cx.now, cx.raft.commit(), replicator.followers().in_step());
         let is_awaited = |told, commit| {
             orderer.pending() > 0
                 || orderer.repliers().others_owe(config.me.node(), told, commit)
@@ -413,7 +413,7 @@ impl Leader {
     /// Sets up (arms) the aggregator if there is one, or continues without it if it does not
     /// answer.
     pub(crate) fn maintain_aggregator(&mut self, peers: &Peers, cx: &mut Context<'_>) {
-        if cx.out.aggregator().is_some() && self.aggregation.maintain(self.replicator.has_deaf_follower(), peers, cx) {
+        if cx.out.aggregator().is_some() && self.aggregation.maintain(self.followers().has_deaf_follower(), peers, cx) {
             self.replicator.retransmit_now(&self.aggregation, cx);
         }
     }
@@ -428,7 +428,7 @@ impl Leader {
     /// called at every Raft tick. `service_wait` is the time for which entries wait to be executed
     /// on this node.
     pub(crate) fn choose_first_replier(&mut self, now: Instant, service_wait: Duration, raft: &Consensus) {
-        let first = self.replicator.first_to_answer(now, self.orderer.repliers().first(), service_wait, raft);
+        let first = self.followers().first_to_answer(now, self.orderer.repliers().first(), service_wait, raft);
         self.orderer.repliers_mut().set_first(first);
     }
 
@@ -476,7 +476,7 @@ impl Leader {
         installed: Installed,
         cx: &mut Context<'_>,
     ) -> Option<AppendAck> {
-        let applied = self.replicator.follower(from)?.applied();
+        let applied = self.followers().get(from)?.reported().applied();
         if cx.raft.log().term_at(installed.index) == Some(installed.term) || mutated!(InstalledBelieved) {
             return Some(AppendAck { matched: installed.index, applied, ..AppendAck::default() });
         }
@@ -530,7 +530,7 @@ impl Leader {
         let fingerprint = if agrees { self.program.fingerprint } else { 0 };
         let own = (self.config.me.node(), Some(Offer { fingerprint, ..self.program }));
         let awaited = raft.membership().awaited.iter();
-        let members = [own].into_iter().chain(self.replicator.programs(now)).chain(awaited.map(|node| (*node, None)));
+        let members = [own].into_iter().chain(self.followers().programs(now)).chain(awaited.map(|node| (*node, None)));
         Upgrade::find(&settings.service, settings.is_upgrade_held, members)
     }
 
@@ -564,9 +564,9 @@ impl Leader {
     /// must have applied the log beyond `applied`, the leader's applied index.
     pub(crate) fn watch_for_standstill(&mut self, applied: LogIndex, cx: &mut Context<'_>) -> Option<MemberId> {
         let (now, raft) = (cx.now, cx.raft);
-        let followers = raft.membership().voters().filter_map(|id| self.replicator.follower(id));
-        let ahead = followers.map(|follower| follower.applied()).max().unwrap_or(0);
-        let (time, best) = (self.time(now), self.replicator.most_applied(now, raft));
+        let followers = raft.membership().voters().filter_map(|id| self.followers().get(id));
+        let ahead = followers.map(|follower| follower.reported().applied()).max().unwrap_or(0);
+        let (time, best) = (self.time(now), self.followers().most_applied(now, raft));
         let successor = best.map(|(member, _)| member);
         let standstill = self.health.standstill(time, &self.config.timing, applied, ahead, successor, cx)?;
         let (to, _) = best.filter(|(_, theirs)| *theirs > applied)?;
@@ -599,7 +599,7 @@ impl Leader {
     /// which the service panics. An operator can skip that entry only if the leader is stuck at it
     /// too.
     pub(crate) fn abdicate(&self, now: Instant, own: LogIndex, raft: &Consensus) -> Option<MemberId> {
-        let (to, applied) = self.replicator.most_applied(now, raft)?;
+        let (to, applied) = self.followers().most_applied(now, raft)?;
         let was_sound = raft.log().term_at(own) == Some(raft.term());
         let has_waited = now >= self.elected + UNSOUND_LEADS_FOR;
         (!raft.is_transferring() && (was_sound || applied > own || has_waited)).then_some(to)

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use r2p2::{Address, Digest, Instant};
 
-use super::replicator::Replicator;
+use super::replicator::Followers;
 use crate::collections::fair_queue::{FairQueue, Size};
 use crate::config::NodeConfig;
 use crate::consensus::Consensus;
@@ -210,7 +210,7 @@ impl Orderer {
     pub(super) fn next_batch(
         &mut self,
         at: Position,
-        replicator: &Replicator,
+        followers: &Followers,
         intake: &Intake,
         backlog: &mut Backlog,
         bodies: &Bodies,
@@ -245,7 +245,7 @@ impl Orderer {
                 is_unheard: self.by_forward_ids.contains(&identity),
                 is_link_full: waiting.arrival.is_link_full,
             };
-            let Some(replier) = self.announce(now, need, Position { last, ..at }, replicator) else {
+            let Some(replier) = self.announce(now, need, Position { last, ..at }, followers) else {
                 return (entries, true);
             };
             last += 1;
@@ -290,13 +290,12 @@ impl Orderer {
         now: Instant,
         Need { writer, operations, reads, is_unheard, is_link_full }: Need,
         at: Position,
-        replicator: &Replicator,
+        followers: &Followers,
     ) -> Option<NodeId> {
         let me = self.config.me.node();
         let has_room = at.last - at.applied < self.config.limits.window_entries_max as u64;
         let is_spread = self.config.mode.is_spread();
-        let can_reply =
-            |node| if node == me { has_room } else { is_spread && replicator.can_reply(now, node, at.last) };
+        let can_reply = |node| if node == me { has_room } else { is_spread && followers.can_reply(now, node, at.last) };
         let preferred = match (is_unheard, is_link_full) {
             (true, _) => self.repliers.choose(now, writer, |node| node != me && can_reply(node)),
             (false, true) => self.repliers.choose_in_turn(can_reply),
@@ -413,7 +412,7 @@ mod tests {
         let backlog = parts.execution.backlog_mut();
         let (entries, is_stalled) = orderer.next_batch(
             at,
-            leader.replicator(),
+            leader.followers(),
             &parts.intake,
             backlog,
             &parts.bodies,

@@ -1,0 +1,165 @@
+use std::time::Duration;
+
+use super::*;
+use crate::config::{Mode, Timing};
+use crate::id::NodeId;
+use crate::message::{CommitNotice, Reject};
+use crate::node::context::context;
+use crate::node::fixture::*;
+use crate::node::roles::leader::Leader;
+
+/// Receiver, previous index and last index of each message, which must be an Append.
+fn appends(sent: Vec<(To, Message)>) -> Vec<(To, LogIndex, LogIndex)> {
+    let range = |(to, message)| match message {
+        Message::Append(append) => (to, append.prev, append.last()),
+        other => panic!("{other:?}"),
+    };
+    sent.into_iter().map(range).collect()
+}
+
+#[test]
+fn followers_in_step_share_one_append_except_in_mode_raft() {
+    let copies = vec![(To::Member(2), 1, 3), (To::Member(3), 1, 3)];
+    for (mode, expected) in [(Mode::Hovercraft, vec![(To::Group, 1, 3)]), (Mode::Raft, copies)] {
+        let (mut parts, mut leader) = Parts::leading(|config| config.mode = mode);
+        parts.extend(blanks(2));
+        assert_eq!(appends(parts.replicate(START, &mut leader)), expected);
+    }
+}
+
+#[test]
+fn entries_are_repeated_by_unicast_if_only_one_follower_misses_them() {
+    for (acknowledging, to) in [(None, To::Group), (Some(2), To::Member(3))] {
+        let (mut parts, mut leader) = Parts::leading(|_| {});
+        parts.extend(blanks(1));
+        parts.replicate(START, &mut leader);
+        acknowledging.into_iter().for_each(|from| parts.acknowledge(START, &mut leader, from));
+        let due = leader.followers().next_retransmission().unwrap();
+        for (now, expected) in [(due - Duration::from_nanos(1), vec![]), (due, vec![(to, 1, 2)])] {
+            leader.retransmit_unacknowledged(context!(parts, now));
+            assert_eq!(appends(parts.sent()), expected);
+        }
+    }
+}
+
+/// A leader that has just sent `count` uncommitted entries to member 3, which is not in step.
+/// Also returns these Appends.
+fn catching_up(count: usize) -> (Parts, Leader, Vec<(To, LogIndex, LogIndex)>) {
+    let (mut parts, mut leader) = Parts::leading(|config| config.limits.in_step_entries_max = 10);
+    leader.replicator.note_exit(member(2));
+    parts.extend(blanks(count));
+    let sent = appends(parts.replicate(START, &mut leader));
+    (parts, leader, sent)
+}
+
+/// Hands the leader an acknowledgement of member 3 for entry 1, and returns the Appends that follow.
+fn answer(parts: &mut Parts, leader: &mut Leader, now: Instant, ack: AppendAck) -> Vec<(To, LogIndex, LogIndex)> {
+    let (ack, raft) = (AppendAck { matched: 1, ..ack }, parts.replica.raft());
+    leader.replicator.note_ack(now, now, member(3), &ack, raft);
+    leader.replicator.follow_up_on_ack(member(3), &ack, &mut Context::new(now, raft, &mut parts.out));
+    appends(parts.replicate(now, leader))
+}
+
+#[test]
+fn a_silence_that_the_appends_in_flight_explain_repeats_nothing() {
+    for (millis, is_retransmitted) in [(250, false), (251, true)] {
+        let (mut parts, mut leader, sent) = catching_up(100);
+        let again = answer(&mut parts, &mut leader, at(millis), AppendAck::default());
+        assert_eq!(again, if is_retransmitted { sent } else { Vec::new() });
+    }
+}
+
+#[test]
+fn a_gap_among_uncommitted_entries_in_flight_is_repaired_at_once() {
+    let (mut parts, mut leader, sent) = catching_up(100);
+    let reject = Some(Reject { index: sent[1].1, hint: 1, hint_term: 1 });
+    assert_eq!(answer(&mut parts, &mut leader, at(2), AppendAck { reject, ..AppendAck::default() }), sent[..1]);
+}
+
+#[test]
+fn a_timeout_repeats_one_append_if_all_have_arrived_and_wait_for_the_disk() {
+    let (mut parts, mut leader, sent) = catching_up(100);
+    answer(&mut parts, &mut leader, at(1), AppendAck { arrived: 101, ..AppendAck::default() });
+    leader.retransmit_unacknowledged(&mut Context::new(
+        leader.followers().next_retransmission().unwrap(),
+        parts.replica.raft(),
+        &mut parts.out,
+    ));
+    assert_eq!(appends(parts.sent()), sent[..1]);
+}
+
+#[test]
+fn a_replier_was_heard_lately_and_has_less_than_a_window_to_apply() {
+    let (_, leader) = Parts::leading(|config| config.limits.window_entries_max = 4);
+    let can_reply = |(millis, last)| leader.followers().can_reply(at(millis), NodeId(2), last);
+    assert_eq!([(50, 3), (51, 3), (50, 4)].map(can_reply), [true, false, false]);
+}
+
+#[test]
+fn a_question_for_a_read_index_alone_makes_no_follower_a_replier() {
+    let question = AppendAck { matched: 1, read_question: 1, ..AppendAck::default() };
+    for (ack, can_reply) in [
+        (question, false),
+        (AppendAck { read_question: 0, ..question }, true),
+        (AppendAck { heartbeat: true, ..question }, true),
+        (AppendAck { arrived: 2, ..question }, true),
+        (AppendAck { matched: 2, ..question }, false),
+    ] {
+        let (parts, mut leader) = Parts::leading(|_| {});
+        leader.replicator.note_ack(at(60), at(60), member(2), &ack, parts.replica.raft());
+        assert_eq!(leader.followers().can_reply(at(60), NodeId(2), 1), can_reply, "{ack:?}");
+    }
+}
+
+#[test]
+fn a_question_for_a_read_index_alone_makes_no_follower_a_successor() {
+    for (heartbeat, successor) in [(false, None), (true, Some(member(2)))] {
+        let (parts, mut leader) = Parts::leading(|_| {});
+        let ack = AppendAck { matched: 1, read_question: 1, heartbeat, ..AppendAck::default() };
+        leader.replicator.note_ack(at(60), at(60), member(2), &ack, parts.replica.raft());
+        assert_eq!(leader.followers().successor(at(60), parts.replica.raft()), successor);
+    }
+}
+
+#[test]
+fn a_commit_notice_is_sent_only_if_a_follower_waits_for_it() {
+    let notice = (To::Group, Message::CommitNotice(CommitNotice { commit: 2 }));
+    for (knows_persisted, is_awaited, expected) in
+        [(false, true, vec![notice]), (false, false, vec![]), (true, true, vec![])]
+    {
+        let (mut parts, mut leader) = Parts::leading(|_| {});
+        parts.extend(blanks(1));
+        parts.replicate(START, &mut leader);
+        parts.acknowledge(START, &mut leader, 2);
+        // Followers commit early only what the Append has stated as persisted by the leader.
+        leader.replicator.commit_notices.note_append(1, if knows_persisted { 2 } else { 1 });
+        let raft = parts.replica.raft();
+        leader.replicator.replicate(
+            START,
+            Vec::new(),
+            |_, _| is_awaited,
+            &mut leader.aggregation,
+            &mut Context::new(START, raft, &mut parts.out),
+        );
+        assert_eq!(parts.sent(), expected);
+    }
+}
+
+#[test]
+fn a_leader_that_hears_no_quorum_for_an_election_timeout_stops_its_heartbeats() {
+    for (ticks, heartbeats) in [(Timing::ELECTION_TICKS - 1, 1), (Timing::ELECTION_TICKS, 0)] {
+        let (mut parts, mut leader) = Parts::leading(|_| {});
+        let mut election = Election::new(&parts.config);
+        (0..ticks).for_each(|_| leader.replicator.count_silence(START, &mut election, &mut parts.replica));
+        leader.replicator.owe_heartbeat();
+        assert_eq!(parts.replicate(START, &mut leader).len(), heartbeats);
+    }
+}
+
+#[test]
+fn check_finds_a_follower_that_was_sent_more_than_the_log_has() {
+    let (parts, mut leader) = Parts::leading(|_| {});
+    assert_eq!(leader.replicator.check(parts.peers.members(), parts.replica.raft()), Ok(()));
+    leader.replicator.followers.get_mut(member(2)).unwrap().was_sent(START, 2);
+    assert_broken(leader.replicator.check(parts.peers.members(), parts.replica.raft()), "a follower has more");
+}

@@ -1,0 +1,101 @@
+//! The retransmission timer of one follower.
+
+use std::time::Duration;
+
+use r2p2::Instant;
+
+use crate::config::Timing;
+use crate::flow::RoundTrip;
+use crate::id::LogIndex;
+
+/// Watches the entries in flight to a follower, and measures the round trip from which its timeout
+/// is derived.
+#[derive(Debug)]
+pub(super) struct RetransmitTimer {
+    /// When to retransmit the entries that the follower has not acknowledged.
+    due: Option<Instant>,
+    /// The current retransmission timeout, which ends at `due`.
+    wait: Duration,
+    /// Time from an Append to its acknowledgement, which includes the follower's disk.
+    round_trip: RoundTrip,
+    sample: Option<Sample>,
+}
+
+/// The entry whose acknowledgement is being timed.
+#[derive(Clone, Copy, Debug)]
+struct Sample {
+    index: LogIndex,
+    sent_at: Instant,
+    was_retransmitted: bool,
+}
+
+impl RetransmitTimer {
+    pub(super) fn new(timing: &Timing) -> Self {
+        let min = timing.append_retry_min;
+        Self { due: None, wait: min, round_trip: RoundTrip::new(min * 4, min, timing.append_retry_max), sample: None }
+    }
+
+    /// When the timer expires; `None` if it is stopped.
+    pub(super) fn due(&self) -> Option<Instant> {
+        self.due
+    }
+
+    pub(super) fn is_running(&self) -> bool {
+        self.due.is_some()
+    }
+
+    pub(super) fn round_trip(&self) -> &RoundTrip {
+        &self.round_trip
+    }
+
+    /// Whether the entry that is being timed had to be sent again.
+    pub(super) fn has_retransmitted(&self) -> bool {
+        self.sample.is_some_and(|sample| sample.was_retransmitted)
+    }
+
+    pub(super) fn start(&mut self, now: Instant, wait: Duration) {
+        self.wait = wait;
+        self.due = Some(now + wait);
+    }
+
+    pub(super) fn stop(&mut self) {
+        self.due = None;
+    }
+
+    /// Makes the timer expire now, if it is running.
+    pub(super) fn expire(&mut self, now: Instant) {
+        if self.is_running() {
+            self.due = Some(now);
+        }
+    }
+
+    /// Restarts the expired timer with a longer timeout, for a retransmission.
+    pub(super) fn back_off(&mut self, now: Instant) {
+        if let Some(sample) = &mut self.sample {
+            sample.was_retransmitted = true;
+        }
+        let wait = self.round_trip.timed_out(self.wait);
+        self.start(now, wait);
+    }
+
+    /// Times the acknowledgement of the entry at `index`, unless an earlier one is being timed.
+    pub(super) fn begin_sample(&mut self, now: Instant, index: LogIndex) {
+        if self.sample.is_none() {
+            self.sample = Some(Sample { index, sent_at: now, was_retransmitted: false });
+        }
+    }
+
+    /// Records the round trip, if `matched` covers the entry that is being timed.
+    pub(super) fn end_sample(&mut self, now: Instant, matched: LogIndex) {
+        if let Some(sample) = self.sample
+            && matched >= sample.index
+        {
+            self.round_trip.answered(now.since(sample.sent_at), sample.was_retransmitted);
+            self.sample = None;
+        }
+    }
+
+    pub(super) fn discard_sample(&mut self) {
+        self.sample = None;
+    }
+}
