@@ -63,34 +63,26 @@
 //! is in `handlers/replication.rs`.**
 //!
 //! Each part owns its state, borrows a `Context` and the parts that it needs as arguments, and returns
-//! what has to happen next. No part knows a handler. A part uses only parts that come later in this
-//! table.
+//! what has to happen next. No part knows a handler. The parts are grouped by subject, and a group
+//! imports only groups above it in this table.
 //!
-//! | part | owns |
+//! | Group | Has |
 //! |---|---|
-//! | `follower` | Appends that wait, acknowledgements, commit notices, ForwardIds |
-//! | `time` | log time, the time of day, timers, session updates |
-//! | `leader` | ordering, replication, the aggregator; exists only while the node leads |
-//! | `election` | suspicion of the leader, and turns to campaign |
-//! | `repair` | the search for what the disk has lost, and the replies to other members that search |
-//! | `peers` | which processes may speak, their addresses, the id of the cluster |
-//! | `log_reader` | reads of old entries from the journal |
-//! | `scrubber` | the search for damage on the disk |
+//! | `output`, `context` | the outbox, and the types of outputs, counters and reports; the `Context` |
+//! | `requests` | intake, bodies, direct reads, the progress of execution, load |
 //! | `replica` | Raft, its log, and their persistence |
-//! | `snapshots` | taking, keeping, serving and receiving snapshots, and the room on the disk |
-//! | `intake` | requests of clients, refusals, the quota, reports to gateways |
-//! | `execution` | the progress of the applier, panics, comparison of states |
-//! | `reads` | reads without an entry of their own |
-//! | `bodies` | bodies that wait for an entry, and missing ones |
-//! | `load` | how long work waits, and whether the group is overloaded |
-//! | `output` | outputs for the driver, and the counters |
+//! | `snapshots` | saving, serving and receiving snapshots; disk space |
+//! | `peers` | which processes may speak, their addresses, the id of the cluster |
+//! | `recovery` | restoring the log at the start; finding and repairing damage |
+//! | `roles` | elections, the leader, timekeeping, the follower |
+//! | `admin` | decisions on membership and settings, and reports; both only read the parts |
+//! | `parts`, `handlers` | the struct with all parts; the control flow between them |
 //!
 //! A node is *steady* while no change is under way. An input of an operation then causes only the work
 //! of that operation, and the earliest of the other timers is kept. Every other input, and each tick,
 //! makes the node ask all its parts.
 //!
-//! `changes` and `report` only read the parts. Only a handler lets Raft take a step, whose results are
-//! carried out at once (`Parts::step`).
+//! Only a handler lets Raft take a step, whose results are carried out at once (`Parts::step`).
 
 mod admin;
 mod context;
