@@ -63,64 +63,42 @@
 //! is in `handlers/replication.rs`.**
 //!
 //! Each part owns its state, borrows a `Context` and the parts that it needs as arguments, and returns
-//! what has to happen next. No part knows a handler. A part uses only parts that come later in this
-//! table.
+//! what has to happen next. No part knows a handler. The parts are grouped by subject, and a group
+//! imports only groups above it in this table.
 //!
-//! | part | owns |
+//! | Group | Has |
 //! |---|---|
-//! | `follower` | Appends that wait, acknowledgements, commit notices, ForwardIds |
-//! | `time` | log time, the time of day, timers, session updates |
-//! | `leader` | ordering, replication, the aggregator; exists only while the node leads |
-//! | `election` | suspicion of the leader, and turns to campaign |
-//! | `repair` | the search for what the disk has lost, and the replies to other members that search |
-//! | `peers` | which processes may speak, their addresses, the id of the cluster |
-//! | `log_reader` | reads of old entries from the journal |
-//! | `scrubber` | the search for damage on the disk |
+//! | `output`, `context` | the outbox, and the types of outputs, counters and reports; the `Context` |
+//! | `requests` | intake, bodies, direct reads, the progress of execution, load |
 //! | `replica` | Raft, its log, and their persistence |
-//! | `snapshots` | taking, keeping, serving and receiving snapshots, and the room on the disk |
-//! | `intake` | requests of clients, refusals, the quota, reports to gateways |
-//! | `execution` | the progress of the applier, panics, comparison of states |
-//! | `reads` | reads without an entry of their own |
-//! | `bodies` | bodies that wait for an entry, and missing ones |
-//! | `load` | how long work waits, and whether the group is overloaded |
-//! | `output` | outputs for the driver, and the counters |
+//! | `snapshots` | saving, serving and receiving snapshots; disk space |
+//! | `peers` | which processes may speak, their addresses, the id of the cluster |
+//! | `recovery` | restoring the log at the start; finding and repairing damage |
+//! | `roles` | elections, the leader, timekeeping, the follower |
+//! | `admin` | decisions on membership and settings, and reports; both only read the parts |
+//! | `parts`, `handlers` | the struct with all parts; the control flow between them |
 //!
 //! A node is *steady* while no change is under way. An input of an operation then causes only the work
 //! of that operation, and the earliest of the other timers is kept. Every other input, and each tick,
 //! makes the node ask all its parts.
 //!
-//! `changes` and `report` only read the parts. Only a handler lets Raft take a step, whose results are
-//! carried out at once (`Parts::step`).
+//! Only a handler lets Raft take a step, whose results are carried out at once (`Parts::step`).
 
-mod bodies;
-mod changes;
-mod clocks;
+mod admin;
 mod context;
-mod deadline;
-mod election;
-mod execution;
 #[cfg(test)]
 mod fixture;
-mod follower;
 mod handlers;
-mod histogram;
-mod intake;
-mod leader;
-mod load;
-mod log_reader;
 mod output;
 mod parts;
 mod peers;
-mod reads;
-mod repair;
+mod recovery;
 mod replica;
-mod report;
-mod scrubber;
+mod requests;
+mod roles;
 mod snapshots;
-mod status;
 #[cfg(test)]
 mod tests;
-mod time;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -129,18 +107,18 @@ use r2p2::server::Via;
 use r2p2::wire::Mark;
 use r2p2::{Address, Instant};
 
-use self::changes::{Change, Changes};
+use self::admin::changes::{Change, Changes};
+use self::admin::report::Report;
 use self::context::context;
-use self::deadline::Deadline;
 use self::handlers::{commands, elections, messages, repairing, replication, snapshot_store, timeouts, unreplicated};
-use self::intake::Intake;
-use self::leader::Leader;
 use self::output::Outbox;
+use self::output::deadline::Deadline;
 use self::parts::Parts;
 use self::peers::Received;
-use self::repair::Repair;
-use self::replica::Restoration;
-use self::report::Report;
+use self::recovery::repair::Repair;
+use self::recovery::restore::Restoration;
+use self::requests::intake::Intake;
+use self::roles::leader::Leader;
 use crate::admin::{
     AdminCommand, AdminMessage, AdminReply, Applicant, Chunk, MembersReport, Query, RefusalReason, SnapshotsReport,
 };
@@ -155,16 +133,15 @@ use crate::service::{Class, UnixTime};
 use crate::snapshot::{SnapshotInfo, SnapshotStoreEvent};
 use crate::storage::{DiskSpace, Journal, MemoryJournal, StorageError, Stored};
 
-pub use changes::CommandError;
-pub use clocks::CLOCK_JUMP_MAX;
-pub use histogram::Histogram;
 pub use hovercraft_multicast::CounterValue;
-pub use output::{AdminRequest, ChangedReplies, Counters, Destination, Output, StopReason};
-pub use snapshots::{Meta as SnapshotMeta, cluster_of_snapshot, for_new_group, service_of_snapshot};
-pub use status::{
+pub use output::histogram::Histogram;
+pub use output::status::{
     Damage, Difference, ElectionStatus, LAG_MAX, MissingRoom, PeerStatus, Queue, QuotaStatus, STALL_MAX, StatusReport,
     Waits,
 };
+pub use output::{AdminRequest, ChangedReplies, CommandError, Counters, Destination, Output, StopReason};
+pub use roles::clocks::CLOCK_JUMP_MAX;
+pub use snapshots::{Meta as SnapshotMeta, cluster_of_snapshot, for_new_group, service_of_snapshot};
 
 /// A client request counts as stale once it has waited this long in the socket's receive queue.
 /// Such a request may have been appended to the log and executed long before this node reads it.

@@ -4,11 +4,12 @@
 use super::{commands, messages, snapshot_store};
 use crate::id::MemberId;
 use crate::message::Message;
-use crate::node::changes::{Change, CommandError};
+use crate::node::admin::changes::Change;
 use crate::node::context::context;
-use crate::node::deadline::Deadline;
+use crate::node::output::CommandError;
+use crate::node::output::deadline::Deadline;
 use crate::node::parts::Parts;
-use crate::node::repair::Repair;
+use crate::node::recovery::repair::Repair;
 use crate::snapshot::{Sealed, SnapshotStoreEvent};
 
 /// Drops all client requests, because the node is repairing its storage. Administrative requests
@@ -81,7 +82,8 @@ pub(crate) fn settle(parts: &mut Parts, repair: &mut Repair) -> bool {
         return true;
     }
     parts.snapshots.advance(&parts.execution, &parts.bodies, context!(parts));
-    parts.replica.persist_without_compaction(&mut parts.snapshots, &mut parts.out);
+    // The journal must stay as it is during a repair, so nothing is compacted.
+    parts.replica.persist(None, parts.snapshots.wal_mut(), &mut parts.out);
     parts.observe_load(None);
     false
 }

@@ -19,13 +19,13 @@ use super::commands;
 use crate::id::{LogIndex, MemberId, Term};
 use crate::log::entry::Entry;
 use crate::message::{AggCommit, Append, AppendAck, AppendEntry};
-use crate::node::bodies::Queued;
 use crate::node::context::context;
-use crate::node::follower::Follower;
-use crate::node::intake::{ClientRequest, Incoming, Intake};
-use crate::node::leader::Leader;
 use crate::node::parts::Parts;
-use crate::node::reads::{self, ReadIndexNeed};
+use crate::node::requests::bodies::Queued;
+use crate::node::requests::intake::{ClientRequest, Incoming, Intake};
+use crate::node::requests::reads::{self, ReadIndexNeed};
+use crate::node::roles::follower::Follower;
+use crate::node::roles::leader::Leader;
 
 /// Dispatches each fully received client message to its handler. Returns whether at least one was a
 /// request for the log, and none was a duplicate.
@@ -126,7 +126,7 @@ pub(crate) fn settle(parts: &mut Parts) -> bool {
     parts.snapshots.advance(&parts.execution, &parts.bodies, cx);
     // A direct read needs a new read index if another leader has replaced the entry at its index.
     parts.is_unsettled |= parts.out.counters().direct_reads_displaced > displaced;
-    parts.replica.persist(&mut parts.snapshots, &parts.execution, &mut parts.out);
+    persist(parts);
     parts.is_unsettled |= parts.log_reader.read_if_wished(&mut parts.replica, &mut parts.out);
     parts.observe_load(parts.leader.as_ref().map(Leader::pending));
     is_checked && is_steady(parts)
@@ -317,6 +317,17 @@ fn acknowledge(parts: &mut Parts) {
     parts.follower.acknowledge(ack, gaps, &parts.peers, cx);
 }
 
+/// Gives the disk of a durable node one batch with all changes. The batch also drops the entries that
+/// a saved state has made needless.
+fn persist(parts: &mut Parts) {
+    if !parts.config.durable {
+        return;
+    }
+    let limit = parts.replica.compaction_limit(parts.execution.applied());
+    let compacted = parts.snapshots.compaction(limit, parts.replica.raft().log());
+    parts.replica.persist(compacted, parts.snapshots.wal_mut(), &mut parts.out);
+}
+
 /// Handles the disk's report that the journal batches up to `number` are persisted.
 pub(crate) fn handle_persisted(parts: &mut Parts, number: u64) {
     let (was_term_safe, before) = (parts.replica.is_term_safe(), parts.raft().persisted());
@@ -347,7 +358,7 @@ pub(super) fn handle_ack(parts: &mut Parts, from: MemberId, term: Term, ack: &Ap
     }
     guard!("ack-of-earlier-term", term < ours && parts.leader.is_some());
     let Some(leader) = parts.leader.as_mut().filter(|_| term == ours) else { return };
-    let in_step = leader.replicator().in_step();
+    let in_step = leader.followers().in_step();
     let Some(counted) = leader.note_ack(from, ack, context!(parts)) else { return };
     if ack.read_question != 0 {
         parts.reads.handle_question(from.node(), parts.peers.process_of(from).1, ack.read_question);
@@ -361,7 +372,7 @@ pub(super) fn handle_ack(parts: &mut Parts, from: MemberId, term: Term, ack: &Ap
     }
     let Some(leader) = &mut parts.leader else { return };
     let is_in_step = leader.replicator_mut().follow_up_on_ack(from, ack, context!(parts));
-    if ack.heartbeat || ack.reject.is_some() || !is_in_step || leader.replicator().in_step() != in_step {
+    if ack.heartbeat || ack.reject.is_some() || !is_in_step || leader.followers().in_step() != in_step {
         parts.unsettle();
     }
     parts.is_unsettled |= parts.raft().commit() > commit || waits_for_room(parts);
@@ -414,6 +425,6 @@ pub(crate) fn handle_applied(parts: &mut Parts, at: Instant, index: LogIndex) {
         Some(leader) => leader.handle_applied(at, index),
         None => parts.follower.note_replies(at, answered),
     }
-    let held = parts.leader.as_ref().and_then(|leader| leader.replicator().held(now));
+    let held = parts.leader.as_ref().and_then(|leader| leader.followers().held(now));
     parts.replica.compact(index, held.into_iter().chain(parts.snapshots.disk().held()).min());
 }
