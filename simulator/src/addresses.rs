@@ -7,10 +7,10 @@ use r2p2::Address;
 
 use crate::flight::Party;
 
-pub(super) const REQUEST_PORT: u16 = 9000;
-pub(super) const PEER_PORT: u16 = 9100;
+pub(crate) const REQUEST_PORT: u16 = 9000;
+pub(crate) const PEER_PORT: u16 = 9100;
 /// Port from which a starting node sends its requests to the members.
-pub(super) const START_PORT: u16 = 9300;
+pub(crate) const START_PORT: u16 = 9300;
 
 /// Returns the address at which a node receives requests.
 pub fn request_address(id: u16) -> Address {
@@ -28,7 +28,7 @@ pub fn aggregator_address() -> Address {
 }
 
 /// Multicast address of the nodes' internal messages. The world delivers to its receivers itself.
-pub(super) const PEER_GROUP: Address = Address::v4(Ipv4Addr::new(239, 0, 0, 1), PEER_PORT);
+pub(crate) const PEER_GROUP: Address = Address::v4(Ipv4Addr::new(239, 0, 0, 1), PEER_PORT);
 
 /// Returns a client's address.
 pub fn client_address(number: usize) -> Address {
@@ -41,7 +41,7 @@ pub fn gateway_address() -> Address {
 }
 
 /// Multicast address for requests. The world delivers to its receivers itself.
-pub(super) const GROUP: Address = Address::v4(Ipv4Addr::new(239, 0, 0, 1), REQUEST_PORT);
+pub(crate) const GROUP: Address = Address::v4(Ipv4Addr::new(239, 0, 0, 1), REQUEST_PORT);
 
 /// Returns all addresses of a node.
 pub fn addresses(id: u16) -> Addresses {
@@ -49,23 +49,28 @@ pub fn addresses(id: u16) -> Addresses {
 }
 
 /// Returns what `address` of a node becomes after its host has moved `moves` times.
-pub(super) fn after_moves(address: Address, moves: u8) -> Address {
+pub(crate) fn after_moves(address: Address, moves: u8) -> Address {
     let [a, b, _, d] = octets(address);
     Address::v4(Ipv4Addr::new(a, b, moves, d), address.port())
 }
 
+/// Returns the position of a node's host among all hosts.
+pub(crate) fn slot(id: u16) -> usize {
+    usize::from(id - 1)
+}
+
 /// Returns the identity of the first node on a host.
-pub(super) fn member(id: u16) -> MemberId {
+pub(crate) fn member(id: u16) -> MemberId {
     MemberId::new(NodeId(id), Incarnation(1))
 }
 
 /// Returns the first membership of a group with `nodes` nodes.
-pub(super) fn first_membership(nodes: u16) -> Membership {
+pub(crate) fn first_membership(nodes: u16) -> Membership {
     Membership::of_voters((1..=nodes).map(|id| (member(id), addresses(id))))
 }
 
 /// Returns the party at an address, in a world with `hosts` hosts and `clients` clients.
-pub(super) fn party(address: Address, hosts: u16, clients: usize) -> Party {
+pub(crate) fn party(address: Address, hosts: u16, clients: usize) -> Party {
     let [a, b, c, d] = octets(address);
     match (a, b) {
         (10, 2) if address == aggregator_address() => Party::Aggregator(0),

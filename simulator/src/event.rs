@@ -9,7 +9,6 @@ use r2p2::Instant;
 use r2p2::client::Ticket;
 
 use crate::flight::Party;
-use crate::recording::Fate;
 
 /// A fault of a disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -18,6 +17,46 @@ pub enum DiskFault {
     Full,
     /// Writes and syncs fail.
     Broken,
+}
+
+/// The outcome of a datagram: delivered or lost, and when.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Fate {
+    /// Undecided when the recording ended. This includes datagrams in the socket of a process that
+    /// is paused or that died before it read them.
+    InFlight,
+    /// The receiver has read the datagram.
+    Delivered(Instant),
+    /// Lost by chance.
+    Lost(Instant),
+    /// Dropped by a rule or a partition.
+    Cut(Instant),
+    /// The datagram arrived at an address where no process runs.
+    Unheard(Instant),
+    /// The datagram was dropped at a full socket or queue.
+    Overflowed(Instant),
+}
+
+impl Fate {
+    /// Time at which the fate was decided, if it was.
+    pub fn at(self) -> Option<Instant> {
+        match self {
+            Self::InFlight => None,
+            Self::Delivered(at) | Self::Lost(at) | Self::Cut(at) | Self::Unheard(at) | Self::Overflowed(at) => Some(at),
+        }
+    }
+
+    /// Name of the fate.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::InFlight => "in flight",
+            Self::Delivered(_) => "delivered",
+            Self::Lost(_) => "lost",
+            Self::Cut(_) => "cut off",
+            Self::Unheard(_) => "no receiver",
+            Self::Overflowed(_) => "overflowed",
+        }
+    }
 }
 
 /// An event of a run.

@@ -6,6 +6,7 @@
 
 #![forbid(unsafe_code)]
 
+mod addresses;
 pub mod bundles;
 pub mod check;
 pub mod checkers;
@@ -16,6 +17,7 @@ pub mod network;
 pub mod page;
 pub mod panics;
 pub mod pcap;
+mod probe;
 pub mod recording;
 pub mod registers;
 pub mod schedule;

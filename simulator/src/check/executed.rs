@@ -14,89 +14,16 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 use hovercraft_core::service::audit::Mistake;
-use hovercraft_core::service::{Machine, PartitionTokens, Timers};
-use hovercraft_core::{ClientId, Context, LogIndex, QueryContext, Reply, SessionEnd};
+use hovercraft_core::service::{PartitionTokens, Timers};
+use hovercraft_core::{LogIndex, QueryContext};
 use r2p2::Instant;
 
 use super::plan::{Age, Plan};
+use crate::probe::{Action, Call, CallResult, Done};
 
 /// Budget for the snapshots that are taken to compare replicas, in bytes per call. So small states
 /// are compared after every call, and large ones less often.
 const COMPARED_BYTES_PER_CALL: usize = 2048;
-
-/// One call of the service.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Call {
-    pub(crate) action: Action,
-    pub(crate) context: QueryContext,
-    /// Maximum length of the reply.
-    pub(crate) reply_max: usize,
-}
-
-/// The reason for a call of the service.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Action {
-    Write(Bytes),
-    Read(Bytes),
-    Timer(u64),
-    SessionOpened(ClientId),
-    SessionClosed(ClientId, SessionEnd),
-}
-
-impl Action {
-    /// Calls the service. Only requests write to `reply`.
-    pub(super) fn execute(
-        &self,
-        machine: &mut dyn Machine,
-        context: &mut Context<'_>,
-        reply: &mut Reply,
-    ) -> CallResult {
-        match self {
-            Self::Write(request) => machine.apply(context, request, reply),
-            Self::Read(request) => machine.query(context, request, reply),
-            Self::Timer(id) => machine.timer(*id, context),
-            Self::SessionOpened(client) => machine.session_opened(*client, context),
-            Self::SessionClosed(client, reason) => machine.session_closed(*client, *reason, context),
-        }
-        if matches!(self, Self::Write(_) | Self::Read(_)) { CallResult::of(reply) } else { CallResult::None }
-    }
-}
-
-/// Result of a [`Call`].
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Done {
-    pub(crate) answer: CallResult,
-    /// Messages to clients.
-    pub(crate) messages: Vec<(ClientId, Bytes)>,
-}
-
-/// Reply to a request.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum CallResult {
-    /// The reply of the service.
-    Reply(Bytes),
-    /// An error of the service.
-    Error(Bytes),
-    /// The reason why the service has not executed the request.
-    Refused(Bytes),
-    /// The reply was too long for its client.
-    TooLong,
-    /// The call was a timer or a session callback, so it has no reply.
-    None,
-}
-
-impl CallResult {
-    pub(super) fn of(reply: &Reply) -> Self {
-        if reply.overflowed() {
-            return Self::TooLong;
-        }
-        let bytes = Bytes::copy_from_slice(reply.as_bytes());
-        if reply.refused() {
-            return Self::Refused(bytes);
-        }
-        if reply.failed() { Self::Error(bytes) } else { Self::Reply(bytes) }
-    }
-}
 
 /// State of a replica: a snapshot of the service, and the pending timers.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -5,8 +5,9 @@ use std::fmt;
 
 use hovercraft_core::SessionEnd;
 
-use super::executed::{Action, CallResult, Logs, lock};
+use super::executed::{Logs, lock};
 use super::plan::Plan;
+use crate::probe::{Action, CallResult};
 
 const TIMER: &str = "timer";
 const SESSION_OPENED: &str = "session_opened";

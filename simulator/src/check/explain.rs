@@ -7,11 +7,12 @@ use bytes::Bytes;
 use history::subject::{Difference, Value, shorten};
 use hovercraft_core::service::audit::Mistake;
 
-use super::executed::{Action, Call, CallResult, Done, Executed, Finding, Place, Replica};
+use super::executed::{Executed, Finding, Place, Replica};
 use super::plan::{Age, Plan};
 use super::replay::ServiceCopy;
 use super::shortest::shortest;
 use crate::checkers::Violation;
+use crate::probe::{Action, Call, CallResult, Done};
 
 /// Number of service copies that execute the same calls, to detect non-determinism. Each copy
 /// iterates over two items of a hash map in the first copy's order with a probability of one half.

@@ -22,12 +22,13 @@ use hovercraft_core::applier::{OVER_QUOTA, REASON_EVICTED};
 use hovercraft_core::{LogIndex, Mode};
 use r2p2::client::{NotExecuted, Outcome};
 
-use super::executed::{Action, Call, CallResult, Executed, Logs, lock};
+use super::executed::{Executed, Logs, lock};
 use super::explain::{explain, last_calls};
 use super::operation::Operation;
 use super::plan::{Age, Plan};
 use super::replay::replay;
 use crate::checkers::Violation;
+use crate::probe::{Action, Call, CallResult};
 use crate::streams::stream;
 use crate::swarm::options::Options;
 use crate::swarm::quota::QuotaOperator;

@@ -83,7 +83,8 @@ use history::linearizability::{self, Model, Verdict as Linearizability};
 use r2p2::client::{Kind as RequestKind, Outcome};
 use rand::rngs::SmallRng;
 
-pub use executed::{CallResult, Executed};
+pub use crate::probe::CallResult;
+pub use executed::Executed;
 pub use exercised::Exercised;
 pub use history::subject::{Subject, Value};
 pub use hovercraft_core::service::{Bytewise, Valuewise};

@@ -15,26 +15,16 @@ use hovercraft_core::applier::Applier;
 use hovercraft_core::service::{Descriptor, Effects, Machine, Partitions, SnapshotView, Versions};
 use hovercraft_core::table::{Summary, UNREADABLE};
 use hovercraft_core::{Class, ClientId, Context, QueryContext, Reply, SessionEnd};
-use r2p2::Instant;
 use r2p2::client::Kind;
 
-use super::executed::{Action, Call, CallResult, Done, Finding, Log, Logs, Progress, Replica, State, lock};
+use super::executed::{Finding, Log, Logs, Progress, Replica, State, lock};
 use super::plan::{Age, Plan};
 use crate::panics;
+use crate::probe::{Action, Call, CallResult, Done, Made, Probe};
 
 /// Message of a deliberate panic that a request triggers. Such a panic does not count as a bug of
 /// the service.
 pub const PLANNED_PANIC: &str = "the request asks for a panic";
-
-/// A call of the service that one replica has executed, with its result.
-pub(crate) struct Made {
-    pub(crate) call: Call,
-    pub(crate) done: Done,
-    /// Time and id of the timer that fires next after the call; `None` for a read.
-    pub(crate) next_timer: Option<(Instant, u64)>,
-    /// Whether the call has changed a parallel service.
-    pub(crate) has_partitions: bool,
-}
 
 /// One replica of a service under test.
 pub(crate) struct Observed {
@@ -51,6 +41,10 @@ pub(crate) struct Observed {
 }
 
 impl Observed {
+    /// Lets the world and its checkers look into services of this type.
+    pub(crate) const PROBE: Probe =
+        Probe { take_calls: |applier| Self::of(applier).map(Self::take_calls), is_damaged: Self::is_damaged };
+
     /// Creates a replica with the initial state. `node` is its node id, or 0 for a twin (a second
     /// applier, whose calls are not recorded).
     pub(crate) fn new(plan: Arc<Plan>, age: Age, logs: &Logs, node: u16) -> Self {
@@ -78,7 +72,7 @@ impl Observed {
     }
 
     /// Removes and returns the calls that this replica has executed since the last `take_calls`.
-    pub(crate) fn take_calls(&self) -> Vec<Made> {
+    fn take_calls(&self) -> Vec<Made> {
         self.made.take()
     }
 

@@ -10,8 +10,9 @@ use hovercraft_core::service::{Fit, Machine, Versions};
 use r2p2::client::Kind;
 use rand::rngs::SmallRng;
 
-use super::executed::{Action, Call, CallResult, Done, Executed};
+use super::executed::Executed;
 use super::operation::Operation;
+use crate::probe::{Action, Call, CallResult, Done};
 use crate::swarm::Schemas;
 use crate::swarm::options::Options;
 use crate::swarm::verdict::Verdict;

@@ -12,10 +12,11 @@ use r2p2::Instant;
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-use super::executed::{Action, Call, Done, Executed, Finding, Place, Replica, State};
+use super::executed::{Executed, Finding, Place, Replica, State};
 use super::observed::{migrate, restore, snapshot_of, state_of};
 use super::plan::{Age, Plan};
 use crate::panics;
+use crate::probe::{Action, Call, Done};
 
 /// Probability that the replay replaces its copy of the service by one restored from a snapshot, at
 /// each recorded state.

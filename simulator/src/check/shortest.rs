@@ -10,10 +10,11 @@ use std::collections::BTreeSet;
 use hovercraft_core::QueryContext;
 use hovercraft_core::service::audit::audited;
 
-use super::executed::{Action, Call, Executed, Finding};
+use super::executed::{Executed, Finding};
 use super::plan::Plan;
 use super::replay::ServiceCopy;
 use crate::panics;
+use crate::probe::{Action, Call};
 
 /// Number of copies of each program that are compared, if the bug is a difference in results or
 /// states.

@@ -25,7 +25,7 @@ use r2p2::reassembly::COPY_AGE_MAX;
 use r2p2::wire::{Answered, Feedback, Header, MessageType, Nodes, Packet, Policy, SEAL_TAG_LEN, Sack};
 use r2p2::{Address, Instant};
 
-use super::{Result, Violation};
+use super::violation::{Operation, Result, Violation};
 
 /// Maximum time by which a gateway may be late in forgetting an operation. It forgets only at its
 /// next wake-up.
@@ -49,17 +49,6 @@ pub struct Admission {
     configured: BTreeSet<Address>,
     /// Highest count of answered requests seen in FEEDBACK messages, by sender and epoch.
     counts: BTreeMap<(Address, u64), u64>,
-}
-
-/// Identifies an operation: by its session and seq, or otherwise by its RPC id.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Operation {
-    /// Operation of a session: client id, seq, and the number of the client's key.
-    Session(u64, u64, u32),
-    /// Request for a new session: client address, nonce, and the number of the client's key.
-    Opening(Address, u64, u32),
-    /// Request without a session.
-    Plain(RpcId),
 }
 
 #[derive(Clone, Copy, Debug)]

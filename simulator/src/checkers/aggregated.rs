@@ -20,8 +20,8 @@ use bytes::Bytes;
 use hovercraft_core::message::{Arm, Envelope, Message};
 use hovercraft_core::{LogIndex, MemberId, Membership, NodeId, Term};
 
-use super::recent::Recent;
-use super::{HISTORY_MAX, Result, Violation, bound};
+use super::recent::{HISTORY_MAX, Recent, bound};
+use super::violation::{Result, Violation};
 use crate::flight::message;
 
 /// Checks what aggregators send against the messages that they have received.
@@ -159,8 +159,8 @@ mod tests {
 
     use super::super::samples::{M1, M2, M3, N1, group, with_joining};
     use super::*;
+    use crate::addresses::peer_address;
     use crate::flight::internal_packets;
-    use crate::world::peer_address;
 
     const TERM: Term = 3;
     const ARM: u64 = 77;

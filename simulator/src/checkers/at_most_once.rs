@@ -7,8 +7,9 @@ use hovercraft_core::NodeId;
 use hovercraft_core::applier::Effect;
 use hovercraft_core::log::entry::Entry;
 
-use super::recent::Recent;
-use super::{HISTORY_MAX, Place, Result, Violation, bound};
+use super::bundled::Place;
+use super::recent::{HISTORY_MAX, Recent, bound};
+use super::violation::{Result, Violation};
 
 /// Checks that each write takes effect at most once, and that an operation has the same effect on
 /// every replica.

@@ -7,7 +7,7 @@ use hovercraft_core::log::entry::{Entry, identity};
 use hovercraft_core::{LogIndex, NodeId};
 use r2p2::DigestKey;
 
-use super::{Result, Violation};
+use super::violation::{Result, Violation};
 
 /// Checks that `body`, which a node has stored for `entry`, has the length and digest that the
 /// entry states.

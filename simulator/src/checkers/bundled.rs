@@ -13,7 +13,11 @@ use hovercraft_core::log::entry::Bundling;
 use hovercraft_core::{LogIndex, NodeId};
 use r2p2::wire::Session;
 
-use super::{Result, Violation, bound};
+use super::recent::bound;
+use super::violation::{Result, Violation};
+
+/// Place of an operation in the log: the index of its entry, and its position in that entry.
+pub type Place = (LogIndex, u8);
 
 /// Checks an operation that a node executes against the `record` in its log.
 ///

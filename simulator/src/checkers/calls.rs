@@ -15,10 +15,10 @@ use hovercraft_core::service::AgreedClock;
 use hovercraft_core::{LogIndex, QueryContext, UnixTime};
 use r2p2::{Instant, invariant};
 
+use super::bundled::Place;
 use super::session_model::SessionModel;
-use super::{Place, Result, Violation};
-use crate::check::executed::Action;
-use crate::check::observed::Made;
+use super::violation::{Result, Violation};
+use crate::probe::{Action, Made};
 
 /// Lease duration with which the checker calls `earlier_leases_end`. It lies between the values
 /// that operators give to `timing.lease_wait_s`.

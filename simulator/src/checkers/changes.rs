@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use hovercraft_core::membership::{MemberRole, UNCLAIMED};
 use hovercraft_core::{Incarnation, LogIndex, MemberId, Membership, NodeId, Term};
 
-use super::{Result, Violation};
+use super::violation::{Result, Violation};
 
 /// Checks that the membership in force on a node comes from its log. The log goes from `first` to
 /// `last`, and the membership is the entry at `since`; `is_one` returns whether the entry at an

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use hovercraft_core::{ClusterId, NodeId};
 
-use super::{Result, Violation};
+use super::violation::{Result, Violation};
 
 /// Checks that a new cluster id appears in a simulation only after an operator's command, at most
 /// one for each command.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use hovercraft_core::{LogIndex, NodeId};
 
-use super::{Result, Violation};
+use super::violation::{Result, Violation};
 
 /// Commit index of every node.
 #[derive(Debug, Default)]

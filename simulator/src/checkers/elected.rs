@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use hovercraft_core::{MemberId, Membership, NodeId, Term};
 
 use super::changes::is_quorum;
-use super::{Result, Violation};
+use super::violation::{Result, Violation};
 
 /// Number of terms for which a node's votes are remembered.
 const TERMS_MAX: usize = 8;

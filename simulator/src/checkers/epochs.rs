@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use hovercraft_core::{Membership, NodeId};
 
-use super::{Result, Violation};
+use super::violation::{Result, Violation};
 
 /// All committed memberships.
 #[derive(Clone, Debug)]

@@ -13,7 +13,7 @@ use std::collections::VecDeque;
 
 use hovercraft_core::Node;
 
-use super::{Result, Violation};
+use super::violation::{Result, Violation};
 use crate::flight::Party;
 
 /// Number of datagrams that an exchange may have in addition to one long request and its reply. It

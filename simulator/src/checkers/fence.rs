@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 use hovercraft_core::applier::Effect;
 use hovercraft_core::log::entry::Entry;
 
-use super::{Place, Result, Violation};
+use super::bundled::Place;
+use super::violation::{Result, Violation};
 
 /// Lowest seq that the client of each session may still wait for, after the last entry that any
 /// node has executed.

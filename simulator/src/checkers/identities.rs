@@ -10,7 +10,7 @@ use std::collections::BTreeSet;
 use hovercraft_core::MemberId;
 use hovercraft_core::start::Startup;
 
-use super::{Result, Violation};
+use super::violation::{Result, Violation};
 
 /// All member identities (node id and incarnation) that processes have used.
 #[derive(Debug, Default)]
@@ -49,15 +49,18 @@ impl Identities {
 
 #[cfg(test)]
 mod tests {
-    use hovercraft_core::NodeId;
     use hovercraft_core::config::StaleStore;
+    use hovercraft_core::start::Identity;
+    use hovercraft_core::{ClusterId, GroupId, NodeId};
 
+    use super::super::samples::{M2, group};
     use super::*;
-    use crate::WorldConfig;
 
     #[test]
     fn only_a_store_that_is_no_stale_store_continues_an_identity() {
-        let new = Startup { identity: WorldConfig::new(0, 3).first_identity(2), is_stored: false, stale_store: None };
+        let cluster = ClusterId::of_origin(1);
+        let identity = Identity { group: GroupId(1), member: M2, boot_id: 1, cluster, membership: group(3) };
+        let new = Startup { identity, is_stored: false, stale_store: None };
         let (mut checker, member, stored) =
             (Identities::default(), new.identity.member, Startup { is_stored: true, ..new.clone() });
         assert_eq!([&new, &stored].map(|startup| checker.starts(startup)), [Ok(()), Ok(())]);

@@ -5,7 +5,8 @@ use std::collections::BTreeMap;
 
 use hovercraft_core::{LogIndex, NodeId, Term};
 
-use super::{Result, Violation, bound};
+use super::recent::bound;
+use super::violation::{Result, Violation};
 
 /// Two terms for every committed entry: the entry's own term, and the lowest current term of any
 /// node that executed it.

@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 use hovercraft_core::log::entry::Entry;
 use hovercraft_core::{LogIndex, NodeId, Term};
 
-use super::{Result, Violation, bound};
+use super::recent::bound;
+use super::violation::{Result, Violation};
 
 /// Every (index, term) that any log has held.
 #[derive(Debug, Default)]

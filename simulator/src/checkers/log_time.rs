@@ -5,7 +5,7 @@ use hovercraft_core::LogIndex;
 use hovercraft_core::log::entry::{Entry, EntryKind};
 use r2p2::Instant;
 
-use super::{Result, Violation};
+use super::violation::{Result, Violation};
 
 /// Time of the last entry that any node has executed.
 #[derive(Debug, Default)]

@@ -6,7 +6,8 @@ use std::collections::BTreeMap;
 
 use hovercraft_core::{LogIndex, NodeId, Term};
 
-use super::{Result, Violation, bound};
+use super::recent::bound;
+use super::violation::{Result, Violation};
 
 /// The log of each term's leader, in compact form: for each term in that log, the first known index
 /// and the term.

@@ -2,7 +2,7 @@
 
 use hovercraft_core::{Limits, Node, NodeId};
 
-use super::{Result, Violation};
+use super::violation::{Result, Violation};
 
 /// Checks that `found`, the amount of `what` that a node holds, is at most `limit`.
 ///

@@ -156,19 +156,9 @@ use hovercraft_core::{
 };
 use r2p2::{Address, DigestKey};
 
-pub use violation::Violation;
+pub use violation::{Operation, Result, Violation};
 
-use crate::check::observed::{Made, Observed};
-
-/// Number of items that each checker keeps for nodes that lag behind: twice as many as nodes keep
-/// of their logs by default.
-pub const HISTORY_MAX: usize = 1 << 17;
-
-/// Result of a check.
-pub type Result = std::result::Result<(), Violation>;
-
-/// Place of an operation in the log: the index of its entry, and its position in that entry.
-pub type Place = (LogIndex, u8);
+use crate::probe::{Made, Probe};
 
 /// A function that classifies a request as a read or a write, given the service version in force.
 pub type Classifier = fn(u32, &[u8]) -> Class;
@@ -182,6 +172,7 @@ pub struct Checkers {
     is_durable: bool,
     digest_key: DigestKey,
     classifiers: Vec<(u32, Classifier)>,
+    probe: Probe,
     votes: votes::Votes,
     pre_vote: pre_vote::PreVote,
     elected: elected::Elected,
@@ -226,6 +217,7 @@ impl Checkers {
             is_durable: config.durable,
             digest_key: config.digest_key,
             classifiers,
+            probe: Probe::NONE,
             votes: votes::Votes::default(),
             pre_vote: pre_vote::PreVote::default(),
             elected: elected::Elected::default(),
@@ -262,6 +254,15 @@ impl Checkers {
     /// Switches the checkers on or off. The simulated world consults them only if `are_on` is set.
     pub(crate) fn switched(self, are_on: bool) -> Self {
         Self { are_on, ..self }
+    }
+
+    /// Lets the checkers look into the services of the nodes.
+    pub(crate) fn with_probe(self, probe: Probe) -> Self {
+        Self { probe, ..self }
+    }
+
+    pub(crate) fn probe(&self) -> Probe {
+        self.probe
     }
 
     /// Returns whether the world checks the states, entries and packets of nodes.
@@ -391,7 +392,8 @@ impl Checkers {
         &mut self.identities
     }
 
-    /// Returns the newest membership that any node has known to be committed.
+    /// Returns the newest membership that any node has known to be committed, if the checkers are
+    /// on. No running node need know that: a commit index does not survive a restart.
     pub(crate) fn newest_membership(&self) -> &Membership {
         self.epochs.newest()
     }
@@ -639,7 +641,7 @@ impl Checkers {
     }
 
     fn check_hash(&mut self, id: NodeId, index: LogIndex, applier: &Applier) -> Result {
-        if Observed::is_damaged(applier) {
+        if (self.probe.is_damaged)(applier) {
             self.same_state.damaged(id);
             return Ok(());
         }
@@ -665,13 +667,6 @@ fn from(log: &Log, index: LogIndex) -> impl Iterator<Item = &Membership> {
 fn possible(node: &Node) -> impl Iterator<Item = &Membership> {
     let consensus = node.consensus();
     from(consensus.log(), consensus.commit())
-}
-
-/// Removes the smallest keys until [`HISTORY_MAX`] items remain.
-fn bound<K: Ord, V>(map: &mut BTreeMap<K, V>) {
-    while map.len() > HISTORY_MAX {
-        map.pop_first();
-    }
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@
 use hovercraft_core::consensus::{Consensus, Role};
 use hovercraft_core::{LogIndex, NodeId, Term};
 
-use super::{Result, Violation};
+use super::violation::{Result, Violation};
 
 /// A follower's term, its commit index, and the index up to which it has verified its log against
 /// the leader's.

@@ -4,7 +4,8 @@ use std::collections::BTreeMap;
 
 use hovercraft_core::{MemberId, Term};
 
-use super::{Result, Violation, bound};
+use super::recent::bound;
+use super::violation::{Result, Violation};
 
 /// Leader of each term.
 #[derive(Debug, Default)]

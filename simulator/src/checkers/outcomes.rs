@@ -14,7 +14,7 @@ use r2p2::client::{Completion, NotExecuted, Outcome, Ticket};
 use r2p2::wire::{Header, MessageType, ReplyStatus};
 use r2p2::{Address, Instant};
 
-use super::{Result, Violation};
+use super::violation::{Result, Violation};
 use crate::bundles;
 
 /// The operations that one client has in flight. All times are those of its clock.

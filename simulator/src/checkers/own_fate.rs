@@ -12,7 +12,8 @@ use r2p2::Instant;
 use r2p2::client::{Kind, Ticket};
 use r2p2::wire::{Header, MessageType};
 
-use super::{Result, Violation, bound};
+use super::recent::bound;
+use super::violation::{Result, Violation};
 use crate::bundles;
 
 /// The operations of one client. All times are those of its clock.

@@ -6,7 +6,7 @@ use hovercraft_core::message::{Installed, Message};
 use hovercraft_core::storage::{HardState, Terms};
 use hovercraft_core::{LogIndex, MemberId, NodeId, Term};
 
-use super::{Result, Violation};
+use super::violation::{Result, Violation};
 
 /// Checks that a vote or vote request is persisted before a node sends it in `term` to `to`
 /// (`None`: the whole group). `safe` is the term and vote on the node's disk.

@@ -10,7 +10,8 @@ use hovercraft_core::log::entry::{Entry, EntryKind};
 use hovercraft_core::requests::sessionless_dedup::SessionlessDedupLimits;
 use r2p2::{Digest, Instant};
 
-use super::{Result, Violation, bound};
+use super::recent::bound;
+use super::violation::{Result, Violation};
 
 /// Last execution of every sessionless write.
 #[derive(Debug)]

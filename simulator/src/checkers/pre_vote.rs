@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use hovercraft_core::{MemberId, Membership, NodeId, Term};
 
 use super::changes::is_quorum;
-use super::{Result, Violation};
+use super::violation::{Result, Violation};
 
 /// Number of terms for which a node's pre-votes are remembered. Several are needed because the real
 /// vote requests may wait for the node's disk.

@@ -4,7 +4,7 @@
 use hovercraft_core::Node;
 use hovercraft_core::applier::{Applier, Committed, Effect};
 
-use super::{Result, Violation};
+use super::violation::{Result, Violation};
 
 /// Checks an operation that a node has applied.
 pub(super) fn applied(node: &Node, operation: &Committed, effect: Effect, applier: &Applier) -> Result {

@@ -7,7 +7,7 @@ use hovercraft_core::applier::Effect;
 use hovercraft_core::log::entry::{Entry, EntryKind};
 use hovercraft_core::{Class, LogIndex, NodeId};
 
-use super::{Result, Violation};
+use super::violation::{Result, Violation};
 
 /// Hash of the service's state on every node.
 #[derive(Debug, Default)]

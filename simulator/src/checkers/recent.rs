@@ -1,7 +1,18 @@
-//! Bounded memory for checkers whose keys do not arrive in ascending order: it keeps the keys that
-//! were inserted last.
+//! Bounded memory for checkers. If keys arrive in ascending order, a map drops its smallest ones.
+//! Otherwise [`Recent`] keeps the keys that were inserted last.
 
 use std::collections::{BTreeMap, VecDeque};
+
+/// Number of items that each checker keeps for nodes that lag behind: twice as many as nodes keep
+/// of their logs by default.
+pub const HISTORY_MAX: usize = 1 << 17;
+
+/// Removes the smallest keys until [`HISTORY_MAX`] items remain.
+pub(super) fn bound<K: Ord, V>(map: &mut BTreeMap<K, V>) {
+    while map.len() > HISTORY_MAX {
+        map.pop_first();
+    }
+}
 
 /// A map that removes its oldest key when it holds more than `MAX`.
 #[derive(Debug)]

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use hovercraft_core::{LogIndex, NodeId, Term};
 
-use super::{Result, Violation};
+use super::violation::{Result, Violation};
 
 /// Pending entries of every replier, as each leader should know them.
 #[derive(Debug, Default)]

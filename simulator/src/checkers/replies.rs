@@ -16,10 +16,9 @@ use hovercraft_core::{LogIndex, NodeId};
 use r2p2::wire::{MessageType, ReplyStatus, Session};
 use r2p2::{Address, invariant};
 
-use super::{Result, Violation};
+use super::violation::{Result, Violation};
 use crate::bundles;
-use crate::check::executed::{Action, CallResult};
-use crate::check::observed::Made;
+use crate::probe::{Action, CallResult, Made};
 
 /// The result of a check. The error is the text of the violated rule.
 type Holds = std::result::Result<(), String>;

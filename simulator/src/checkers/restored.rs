@@ -14,7 +14,8 @@ use r2p2::Address;
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-use super::{Result, Violation, self_check};
+use super::self_check;
+use super::violation::{Result, Violation};
 use crate::bundles;
 
 /// Mean number of entries between two random snapshots.

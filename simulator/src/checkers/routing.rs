@@ -23,7 +23,7 @@ use hovercraft_multicast::router::{Choice, Router, RouterConfig};
 use r2p2::wire::{Answered, Feedback, Header, MessageType, Packet};
 use r2p2::{Address, Instant};
 
-use super::{Result, Violation};
+use super::violation::{Result, Violation};
 
 /// Grace period for eviction: a router that was paused processes its waiting packets first, and
 /// evicts silent workers only then.

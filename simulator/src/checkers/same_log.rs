@@ -7,7 +7,9 @@ use hovercraft_core::applier::Part;
 use hovercraft_core::log::entry::Entry;
 use hovercraft_core::{LogIndex, NodeId};
 
-use super::{Place, Result, Violation, bound};
+use super::bundled::Place;
+use super::recent::bound;
+use super::violation::{Result, Violation};
 
 /// Executed entries that all nodes must agree on.
 #[derive(Debug, Default)]

@@ -14,8 +14,8 @@ use hovercraft_core::log::entry::Entry;
 use hovercraft_core::{LogIndex, NodeId};
 use r2p2::wire::{Header, MessageType, ReplyStatus};
 
-use super::recent::Recent;
-use super::{HISTORY_MAX, Result, Violation};
+use super::recent::{HISTORY_MAX, Recent};
+use super::violation::{Result, Violation};
 use crate::bundles;
 
 /// First reply to every write, and to every read at every index.

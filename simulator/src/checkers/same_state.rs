@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use hovercraft_core::{LogIndex, NodeId};
 
-use super::{Result, Violation, bound};
+use super::recent::bound;
+use super::violation::{Result, Violation};
 
 /// State hash at every index, for each version of the program.
 #[derive(Debug, Default)]

@@ -6,6 +6,8 @@ use hovercraft_core::{Incarnation, MemberId, Membership, NodeId};
 use r2p2::Digest;
 use r2p2::wire::Session;
 
+use crate::addresses::addresses;
+
 pub(super) const N1: NodeId = NodeId(1);
 pub(super) const N2: NodeId = NodeId(2);
 pub(super) const M1: MemberId = first(1);
@@ -20,7 +22,7 @@ const fn first(id: u16) -> MemberId {
 
 /// Returns a membership with the voters 1 to `voters`.
 pub(super) fn group(voters: u16) -> Membership {
-    Membership::of_voters((1..=voters).map(|id| (first(id), crate::world::addresses(id))))
+    Membership::of_voters((1..=voters).map(|id| (first(id), addresses(id))))
 }
 
 /// Returns a membership with the voters 1 to `voters`, and one learner.
@@ -35,7 +37,7 @@ pub(super) fn with_joining(voters: u16, joining: u16) -> Membership {
 
 fn with(voters: u16, id: u16, role: MemberRole) -> Membership {
     let mut membership = group(voters);
-    membership.members.insert(first(id), Member { role, addresses: crate::world::addresses(id) });
+    membership.members.insert(first(id), Member { role, addresses: addresses(id) });
     membership
 }
 

@@ -21,9 +21,9 @@ use r2p2::Address;
 use r2p2::wire::{HEADER_LEN, Header, Packet, SEAL_TAG_LEN, SEALED_KEY_LEN};
 use r2p2_seal::{Purpose, WallTime};
 
-use super::{Result, Violation};
+use super::violation::{Result, Violation};
+use crate::addresses::client_address;
 use crate::flight::Party;
-use crate::world::client_address;
 
 /// How far a sender's clock may be ahead, in microseconds, for a packet protector to still
 /// recognise packets that were sealed before its own start.

@@ -3,7 +3,7 @@
 use hovercraft_core::NodeId;
 use hovercraft_core::applier::Applier;
 
-use super::{Result, Violation};
+use super::violation::{Result, Violation};
 use crate::flight::Party;
 
 /// Interval between two self-checks: in steps for a node or client, in entries for an applier. A

@@ -15,8 +15,9 @@ use hovercraft_core::{ClientId, LogIndex, SessionEnd};
 use r2p2::wire::SessionTerms;
 use r2p2::{Address, Instant};
 
-use super::{Place, Result, Violation};
-use crate::check::executed::Action;
+use super::bundled::Place;
+use super::violation::{Result, Violation};
+use crate::probe::Action;
 
 /// Minimum expiry time that a client can choose.
 const OWN_EXPIRY_MIN: Duration = Duration::from_millis(100);

@@ -20,7 +20,7 @@ use r2p2::Instant;
 use r2p2::client::{Client, ClientConfig, Event, Outcome};
 use r2p2::wire::{Header, MessageType, Packet, Policy, ReplyStatus, Sack};
 
-use super::{Result, Violation};
+use super::violation::{Result, Violation};
 
 /// Lower limit of the time after which a client must retransmit a keep-alive.
 const RETRANSMIT_AFTER: Duration = Duration::from_millis(20);

@@ -16,7 +16,9 @@ use hovercraft_core::snapshot::SnapshotWanted;
 use hovercraft_core::{LogIndex, Membership, Node, NodeId, Settings};
 use r2p2::{Digest, Instant};
 
-use super::{Result, Violation, bound, self_check};
+use super::recent::bound;
+use super::self_check;
+use super::violation::{Result, Violation};
 
 /// Facts about the executed entries, against which the metadata of snapshots is checked.
 #[derive(Debug)]

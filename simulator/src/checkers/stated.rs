@@ -12,8 +12,8 @@ use hovercraft_core::{ClusterId, LogIndex, NodeId, Term};
 use r2p2::Address;
 use r2p2::wire::{Header, MessageType, Packet};
 
-use super::recent::Recent;
-use super::{HISTORY_MAX, Result, Violation};
+use super::recent::{HISTORY_MAX, Recent};
+use super::violation::{Result, Violation};
 use crate::bundles;
 
 /// What clients have sent for each operation of a session, for comparison with the entries that

@@ -20,7 +20,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use hovercraft_core::{LogIndex, MemberId, Membership, NodeId, Term};
 
 use super::changes::is_quorum;
-use super::{Result, Violation, bound};
+use super::recent::bound;
+use super::violation::{Result, Violation};
 
 /// Committed entries, and the nodes that hold uncommitted ones.
 #[derive(Debug, Default)]

@@ -7,8 +7,10 @@ use hovercraft_multicast::credit::RpcId;
 use r2p2::{Address, Digest, Instant};
 use thiserror::Error;
 
-use super::admission::Operation;
 use crate::flight::Party;
+
+/// Result of a check.
+pub type Result = std::result::Result<(), Violation>;
 
 /// A broken invariant of protocol.md.
 #[derive(Clone, PartialEq, Eq, Debug, Error)]
@@ -600,4 +602,15 @@ pub enum Violation {
     /// The service panicked; see [`crate::check()`].
     #[error("the service panicked {what}")]
     ServicePanicked { what: String },
+}
+
+/// Identifies an operation at a gateway: by its session and seq, or otherwise by its RPC id.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Operation {
+    /// Operation of a session: client id, seq, and the number of the client's key.
+    Session(u64, u64, u32),
+    /// Request for a new session: client address, nonce, and the number of the client's key.
+    Opening(Address, u64, u32),
+    /// Request without a session.
+    Plain(RpcId),
 }

@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 
 use hovercraft_core::{MemberId, NodeId, Term};
 
-use super::{Result, Violation};
+use super::violation::{Result, Violation};
 
 /// Maximum number of terms for which a node's votes are remembered.
 const TERMS_MAX: usize = 4096;

@@ -4,7 +4,7 @@
 
 use hovercraft_core::{LogIndex, NodeId, Term};
 
-use super::{Result, Violation};
+use super::violation::{Result, Violation};
 
 /// Checks the number of requests that a leader has proposed but not applied. It proposed its first
 /// request at `first` (0: none yet) and has applied up to `applied`; its log ends at `last`.

@@ -3,7 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
-use super::Latency;
+use super::latency::Latency;
 
 /// Configuration of the network, and of how fast hosts read from it.
 #[derive(Clone, Copy, PartialEq, Debug)]

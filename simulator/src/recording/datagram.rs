@@ -4,6 +4,7 @@ use bytes::Bytes;
 use r2p2::server::Via;
 use r2p2::{Address, Instant};
 
+use crate::event::Fate;
 use crate::flight::Party;
 
 /// A datagram on its way to one receiver, with its fate.
@@ -33,44 +34,4 @@ pub struct Datagram {
     pub copy_of: Option<u64>,
     /// Whether the datagram was delivered, and if not, why.
     pub fate: Fate,
-}
-
-/// The outcome of a datagram: delivered or lost, and when.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Fate {
-    /// Undecided when the recording ended. This includes datagrams in the socket of a process that
-    /// is paused or that died before it read them.
-    InFlight,
-    /// The receiver has read the datagram.
-    Delivered(Instant),
-    /// Lost by chance.
-    Lost(Instant),
-    /// Dropped by a rule or a partition.
-    Cut(Instant),
-    /// The datagram arrived at an address where no process runs.
-    Unheard(Instant),
-    /// The datagram was dropped at a full socket or queue.
-    Overflowed(Instant),
-}
-
-impl Fate {
-    /// Time at which the fate was decided, if it was.
-    pub fn at(self) -> Option<Instant> {
-        match self {
-            Self::InFlight => None,
-            Self::Delivered(at) | Self::Lost(at) | Self::Cut(at) | Self::Unheard(at) | Self::Overflowed(at) => Some(at),
-        }
-    }
-
-    /// Name of the fate.
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::InFlight => "in flight",
-            Self::Delivered(_) => "delivered",
-            Self::Lost(_) => "lost",
-            Self::Cut(_) => "cut off",
-            Self::Unheard(_) => "no receiver",
-            Self::Overflowed(_) => "overflowed",
-        }
-    }
 }

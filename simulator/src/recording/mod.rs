@@ -18,7 +18,8 @@ use bytes::Bytes;
 use r2p2::client::{Completion, Kind, Ticket};
 use r2p2::{Address, Instant};
 
-pub use datagram::{Datagram, Fate};
+pub use crate::event::Fate;
+pub use datagram::Datagram;
 pub use operation::{Operation, outcome_name};
 pub use summary::summary;
 

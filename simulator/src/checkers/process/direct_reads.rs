@@ -14,9 +14,9 @@ use hovercraft_core::message::{Envelope, Message};
 use hovercraft_core::{LogIndex, Node, NodeConfig, NodeId, Term};
 use r2p2::Instant;
 
-use super::require;
-use crate::checkers::Result;
+use super::rule::require;
 use crate::checkers::recent::Recent;
+use crate::checkers::violation::Result;
 use crate::flight::message;
 
 /// Number of read indexes, and of requests for them, that are remembered: four times the leader's

@@ -9,8 +9,8 @@ use hovercraft_core::message::{Envelope, Message};
 use hovercraft_core::{LogIndex, Node, NodeConfig, Term};
 use r2p2::Instant;
 
-use super::require;
-use crate::checkers::Result;
+use super::rule::require;
+use crate::checkers::violation::Result;
 
 /// Checks the log time that one process writes into its entries and heartbeats as leader.
 #[derive(Debug)]

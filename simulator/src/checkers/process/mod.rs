@@ -11,6 +11,7 @@ pub mod direct_reads;
 pub mod leader_time;
 pub mod proposals;
 pub mod restart;
+mod rule;
 pub mod statements;
 pub mod witness;
 
@@ -25,9 +26,10 @@ use self::direct_reads::DirectReads;
 use self::leader_time::LeaderTime;
 use self::proposals::Proposals;
 use self::restart::Restart;
+use self::rule::require;
 use self::statements::Statements;
 use self::witness::Witness;
-use super::{Result, Violation};
+use super::violation::Result;
 use crate::flight::message;
 
 /// All checkers of one process.
@@ -239,9 +241,4 @@ fn ignored(node: &Node) -> u64 {
         + counters.peer_messages_ignored_unexpected
         + counters.peer_packets_malformed
         + counters.acks_ignored_beyond_log
-}
-
-/// Returns a violation of `rule` by `node`, unless `holds`. `what` says what the node does.
-fn require(holds: bool, node: &Node, rule: &'static str, what: impl FnOnce() -> String) -> Result {
-    if holds { Ok(()) } else { Err(Violation::RuleBroken { rule, node: node.me().node(), what: what() }) }
 }

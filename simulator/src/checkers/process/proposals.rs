@@ -9,8 +9,8 @@ use hovercraft_core::message::{Envelope, Message};
 use hovercraft_core::{LogIndex, MemberId, Node, NodeConfig};
 use r2p2::Instant;
 
-use super::require;
-use crate::checkers::Result;
+use super::rule::require;
+use crate::checkers::violation::Result;
 
 /// Checks each entry that one process proposes as leader against the acknowledgements that it has
 /// received.

@@ -12,8 +12,8 @@ use hovercraft_core::storage::Stored;
 use hovercraft_core::{LogIndex, MemberId, Membership, Node, NodeConfig, Term};
 use r2p2::Instant;
 
-use super::require;
-use crate::checkers::Result;
+use super::rule::require;
+use crate::checkers::violation::Result;
 
 const FIRST_VOTE: &str =
     "a restarted node votes after all PeerHelloAcks, or an election timeout later (protocol.md §7.5)";

@@ -8,9 +8,9 @@ use hovercraft_core::message::{Append, Envelope, Holding, Message};
 use hovercraft_core::storage::{Persist, Stored, Terms};
 use hovercraft_core::{Destination, Membership, Node, NodeId, Term};
 
-use super::require;
-use crate::checkers::Result;
+use super::rule::require;
 use crate::checkers::recent::Recent;
+use crate::checkers::violation::Result;
 
 const TRUE: &str = "a message states only what its sender has (protocol.md §4)";
 const PASSIVE: &str = "a node with damaged or old data promises nothing (protocol.md §7.5)";

@@ -11,8 +11,8 @@ use hovercraft_core::storage::{PeerStorage, Persist, Stored};
 use hovercraft_core::{Destination, MemberId, Node, NodeConfig};
 use r2p2::Instant;
 
-use super::require;
-use crate::checkers::Result;
+use super::rule::require;
+use crate::checkers::violation::Result;
 
 /// Number of rounds within which a node must write the batch numbers of other members to its disk,
 /// and report its own. It picks them up in one round, and waits one more for a write batch with
