@@ -15,13 +15,13 @@ use hovercraft_multicast::router::RouterConfig;
 use r2p2::client::ClientConfig;
 use rand::Rng;
 
-use super::addresses::{PEER_GROUP, aggregator_address, first_membership, gateway_address, member, peer_address};
-use super::clock::ClockConfig;
-use super::disk::DiskConfig;
-use super::drive::StorageConfig;
-use super::exits::ExitDetectionConfig;
-use super::starter::Launch;
-use crate::NetworkConfig;
+use super::node::exits::ExitDetectionConfig;
+use super::node::starter::Launch;
+use super::storage::disk::DiskConfig;
+use super::storage::drive::StorageConfig;
+use super::time::clock::ClockConfig;
+use crate::addresses::{PEER_GROUP, aggregator_address, first_membership, gateway_address, member, peer_address};
+use crate::network::NetworkConfig;
 use crate::recording::RecordingConfig;
 use crate::streams::stream;
 
@@ -33,7 +33,7 @@ pub struct WorldConfig {
     /// Number of nodes with which the group starts.
     pub nodes: u16,
     /// Number of hosts without a node at first, numbered after those of the nodes. See
-    /// [`World::start_with`](crate::World::start_with).
+    /// [`NodeMut::start_with`](super::NodeMut::start_with).
     pub spares: u16,
     /// The options and faults of the first start of the initial members.
     pub launch: Launch,
@@ -117,7 +117,7 @@ pub struct WorldConfig {
     /// Whether the checkers run. Some of them read all sessions for each entry, so a measurement
     /// with thousands of clients does without them.
     pub checks: bool,
-    /// Whether a violated invariant ends the run ([`World::violation`](crate::World::violation)).
+    /// Whether a violated invariant ends the run ([`Observer::violation`](super::Observer::violation)).
     /// Otherwise it panics.
     pub collect: bool,
     /// Settings of the recording ([`World::take_recording`](crate::World::take_recording)); `None`

@@ -6,6 +6,8 @@ use std::sync::Arc;
 use hovercraft_core::service::{Machine, Versions};
 use hovercraft_core::{Class, StateMachine};
 
+use crate::probe::Probe;
+
 /// Name of the service in every simulated cluster.
 pub const SERVICE_NAME: &str = "service";
 
@@ -15,6 +17,7 @@ pub struct Program {
     make: Box<dyn Fn(u16) -> Box<dyn Machine>>,
     versions: Arc<Versions>,
     classify: fn(u32, &[u8]) -> Class,
+    probe: Probe,
 }
 
 impl Program {
@@ -34,7 +37,7 @@ impl Program {
     pub fn by_node<M: StateMachine>(make: impl Fn(u16) -> M + 'static) -> Self {
         let sample: Box<dyn Machine> = make(0).into();
         let versions = sample.versions(SERVICE_NAME).unwrap_or_else(|error| panic!("{error}"));
-        Self::erased(Box::new(move |id| make(id).into()), Arc::new(versions), sample.classifier())
+        Self::erased(Box::new(move |id| make(id).into()), Arc::new(versions), sample.classifier(), Probe::NONE)
     }
 
     /// Creates a program from the parts of a service whose type is erased.
@@ -42,8 +45,9 @@ impl Program {
         make: Box<dyn Fn(u16) -> Box<dyn Machine>>,
         versions: Arc<Versions>,
         classify: fn(u32, &[u8]) -> Class,
+        probe: Probe,
     ) -> Self {
-        Self { make, versions, classify }
+        Self { make, versions, classify, probe }
     }
 
     /// Makes this a program of a made-up later release, which supports the next format version. Its
@@ -68,6 +72,10 @@ impl Program {
     /// version in force and the request's body.
     pub(super) fn classifier(&self) -> fn(u32, &[u8]) -> Class {
         self.classify
+    }
+
+    pub(super) fn probe(&self) -> Probe {
+        self.probe
     }
 }
 

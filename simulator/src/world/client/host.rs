@@ -1,4 +1,4 @@
-//! The host of a client: its endpoint, its NAT, and the results that its application has received.
+//! The host of a client: its endpoint, and the results that its application has received.
 
 use std::time::Duration;
 
@@ -10,24 +10,22 @@ use r2p2::client::ClientConfig;
 use r2p2::{Address, Instant};
 use rand::Rng;
 
-use super::addresses::{GROUP, gateway_address, request_address};
-use super::clock::Clock;
-use super::config::WorldConfig;
-use super::nat::Translation;
-use super::timer::Timer;
+use crate::addresses::{GROUP, gateway_address, request_address};
 use crate::checkers::outcomes::Outcomes;
 use crate::checkers::own_fate::OwnFate;
 use crate::checkers::self_check::SelfCheck;
 use crate::checkers::session_use::SessionUse;
 use crate::flight::Party;
 use crate::streams::{scramble, stream};
+use crate::world::config::WorldConfig;
+use crate::world::time::clock::Clock;
+use crate::world::time::timer::Timer;
 use crate::{bundles, checkers};
 
 /// A host with one client, which runs as long as the world.
-pub(super) struct ClientHost {
+pub(crate) struct ClientHost {
     endpoint: Endpoint,
     timer: Timer,
-    translation: Translation,
     completions: Vec<(Instant, Completion)>,
     /// Events that the application has taken, each with its time and its session id.
     events: Vec<(Instant, Option<u64>, Event)>,
@@ -62,7 +60,6 @@ impl ClientHost {
                 seed,
             ),
             timer,
-            translation: Translation::default(),
             completions: Vec::new(),
             events: Vec::new(),
             ignores_events: false,
@@ -93,32 +90,26 @@ impl ClientHost {
             packet_max: world.client.packet_max,
             ..ClientConfig::default()
         };
-        self.completions.clear();
         std::mem::replace(
             &mut self.endpoint,
             Endpoint::new(config, Contacts { epoch: 0, nodes, ..contacts(world) }, seed),
         )
     }
 
-    pub(super) fn endpoint(&self) -> &Endpoint {
+    pub(crate) fn endpoint(&self) -> &Endpoint {
         &self.endpoint
     }
 
-    pub(super) fn endpoint_mut(&mut self) -> &mut Endpoint {
+    pub(crate) fn endpoint_mut(&mut self) -> &mut Endpoint {
         &mut self.endpoint
     }
 
-    pub(super) fn timer(&self) -> &Timer {
+    pub(crate) fn timer(&self) -> &Timer {
         &self.timer
     }
 
-    pub(super) fn timer_mut(&mut self) -> &mut Timer {
+    pub(crate) fn timer_mut(&mut self) -> &mut Timer {
         &mut self.timer
-    }
-
-    /// Returns the NAT in front of the host. Without a NAT it changes no datagram.
-    pub(super) fn translation(&mut self) -> &mut Translation {
-        &mut self.translation
     }
 
     /// Returns the next output of the endpoint, whose clock shows `local` at the moment `now` of

@@ -12,9 +12,9 @@ use rand::Rng;
 use rand::rngs::SmallRng;
 use rand::seq::{IndexedRandom, IteratorRandom};
 
-use super::transit::Datagram;
 use crate::checkers::sealed::forwarded_range;
 use crate::flight::Party;
+use crate::world::datagram::Datagram;
 
 /// The attacker's own address.
 const OWN: Address = Address::v4(Ipv4Addr::new(10, 9, 0, 2), 9_000);

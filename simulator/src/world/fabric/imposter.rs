@@ -16,11 +16,11 @@ use r2p2::{Address, Instant};
 use rand::rngs::SmallRng;
 use rand::{Rng, RngCore};
 
-use super::addresses::{PEER_PORT, peer_address};
-use super::config::WorldConfig;
+use crate::addresses::{PEER_PORT, peer_address};
 use crate::checkers::{self, Violation};
 use crate::flight::{Party, internal, internal_packets, message};
 use crate::streams::stream;
+use crate::world::config::WorldConfig;
 
 /// An address that belongs to no node.
 const STRANGER: Address = Address::v4(Ipv4Addr::new(10, 9, 0, 2), PEER_PORT);
@@ -33,7 +33,7 @@ const ATTEMPTS: u32 = 6;
 
 /// Source of invalid messages.
 #[derive(Debug)]
-pub(super) struct Imposter {
+pub(crate) struct Imposter {
     /// Fraction of the real messages before which invalid ones are injected, from 0 to 1.
     share: f64,
     /// Number of hosts in the world.
@@ -49,7 +49,7 @@ impl Imposter {
 
     /// At random, hands invalid messages to a node that is about to receive `packet` from `sender`,
     /// and checks that they have no effect. `node` is `None` if the node does not run.
-    pub(super) fn deceive_node(
+    pub(crate) fn deceive_node(
         &mut self,
         now: Instant,
         node: Option<&mut Node>,
@@ -79,7 +79,7 @@ impl Imposter {
 
     /// At random, hands invalid messages to the aggregator `number`, which is about to receive
     /// `packet`, and checks that it accepts none.
-    pub(super) fn deceive_aggregator(
+    pub(crate) fn deceive_aggregator(
         &mut self,
         now: Instant,
         number: u16,

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use r2p2::Address;
 
-use super::addresses::octets;
+use crate::addresses::octets;
 
 /// A router in front of a client. It passes no multicast, and only datagrams from addresses to
 /// which the client has sent.

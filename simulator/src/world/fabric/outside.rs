@@ -9,14 +9,14 @@ use std::net::Ipv4Addr;
 use bytes::Bytes;
 use r2p2::Address;
 
-use super::addresses::{GROUP, PEER_GROUP, octets};
+use crate::addresses::{GROUP, PEER_GROUP, octets};
 
 /// First byte of the IP addresses under which a world sees the hosts of another, connected world.
 const OTHER: u8 = 11;
 
 /// Datagrams that have left a world.
 #[derive(Debug, Default)]
-pub(super) struct Outside {
+pub(crate) struct Outside {
     mailboxes: BTreeMap<Address, Vec<Bytes>>,
     /// Datagrams for a second, connected world, as (source, destination, packet) with the addresses
     /// that this second world sees. `None` if no world is connected.
@@ -25,7 +25,7 @@ pub(super) struct Outside {
 
 impl Outside {
     /// Keeps a datagram that has arrived at an address outside the world.
-    pub(super) fn receive(&mut self, from: Address, to: Address, packet: Bytes) {
+    pub(crate) fn receive(&mut self, from: Address, to: Address, packet: Bytes) {
         self.export(from, to, &packet);
         self.mailboxes.entry(to).or_default().push(packet);
     }
@@ -61,8 +61,8 @@ fn translated(address: Address) -> Address {
 
 #[cfg(test)]
 mod tests {
-    use super::super::addresses::peer_address;
     use super::*;
+    use crate::addresses::peer_address;
 
     #[test]
     fn the_other_world_gets_multicast_and_answers_but_not_its_own_datagrams() {

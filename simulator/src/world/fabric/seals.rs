@@ -25,14 +25,14 @@ use r2p2_seal::{
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-use super::addresses::{PEER_PORT, aggregator_address, gateway_address};
-use super::config::WorldConfig;
-use super::tally::CounterTotals;
-use super::transit::Datagram;
+use crate::addresses::{PEER_PORT, aggregator_address, gateway_address};
 use crate::checkers;
 use crate::checkers::sealed::{ProtectorId, SealedPackets};
 use crate::flight::{Party, describe};
 use crate::streams::stream;
+use crate::world::config::WorldConfig;
+use crate::world::datagram::Datagram;
+use crate::world::record::tally::{CounterTotals, add_protector};
 
 const AGGREGATED: AggregatedMessages =
     AggregatedMessages { reads: is_for_aggregator, writes: may_come_from_aggregator };
@@ -44,7 +44,7 @@ const PEERS: usize = 2;
 
 /// A thread of a process that sends datagrams.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Thread {
+pub(crate) enum Thread {
     /// The thread that receives datagrams, and sends some. Clients, gateways, routers and
     /// aggregators have no other thread.
     Network,
@@ -128,7 +128,7 @@ impl Seals {
     }
 
     /// Applies one step of key rotation to the operator's key file. No machine has the new file
-    /// before [`World::install_keys`](crate::World::install_keys).
+    /// before [`ClusterMut::install_keys`](crate::world::ClusterMut::install_keys).
     ///
     /// # Errors
     /// Returns the step that is due, if `step` is a different one.
@@ -159,32 +159,29 @@ impl Seals {
     }
 
     /// Adds the most useful counters of all protectors to `totals`.
-    pub(super) fn add_counters(&self, totals: &mut CounterTotals) {
+    pub(crate) fn add_counters(&self, totals: &mut CounterTotals) {
         self.ended.iter().for_each(|(name, count)| *totals.entry(name).or_default() += count);
         let protectors = self.machines.values().flat_map(|machine| &machine.protectors);
-        protectors.for_each(|(_, protector)| super::tally::add_protector(totals, protector.counters()));
+        protectors.for_each(|(_, protector)| add_protector(totals, protector.counters()));
     }
 
     /// Gives a machine its part of the operator's key file.
-    pub(super) fn copy_keys(&mut self, party: Party) {
+    pub(crate) fn copy_keys(&mut self, party: Party) {
         let machine = self.machines.entry(party).or_default();
         (machine.file, machine.steps) = (Some(self.secrets.clone()), self.steps);
     }
 
     /// Lets a client read its key file again; see [`follow_key`](Self::follow_key).
-    pub(super) fn begin_key_change(&mut self, client: usize) {
+    pub(crate) fn begin_key_change(&mut self, client: usize) {
         self.machines.entry(Party::Client(client)).or_default().change.get_or_insert_default();
     }
 
     /// Gives a process new protectors with the keys of its machine. `addresses` are those of a
     /// running node, and `date` is the time of day of the machine.
-    pub(super) fn start(&mut self, party: Party, addresses: Option<Addresses>, date: WallTime) {
+    pub(crate) fn start(&mut self, party: Party, addresses: Option<Addresses>, date: WallTime) {
         let machine = self.machines.entry(party).or_default();
         let (secrets, now) = (machine.file.as_ref().unwrap_or(&self.first), machine.time(date));
-        machine
-            .protectors
-            .drain(..)
-            .for_each(|(_, protector)| super::tally::add_protector(&mut self.ended, protector.counters()));
+        machine.protectors.drain(..).for_each(|(_, protector)| add_protector(&mut self.ended, protector.counters()));
         for _ in 0..if addresses.is_some() { self.rng.random_range(1..=2) } else { 1 } {
             let mut blank = ProtectorConfig::new(Secret::new(self.rng.random()), now);
             blank.window_max = self.window_max.unwrap_or(blank.window_max);
@@ -220,7 +217,7 @@ impl Seals {
 
     /// Switches a client to the key in its new key file, as soon as its operations in flight permit
     /// that. Returns the time on the client's clock at which the next call is due.
-    pub(super) fn follow_key(&mut self, number: usize, client: &mut Endpoint, now: Instant, date: WallTime) -> Instant {
+    pub(crate) fn follow_key(&mut self, number: usize, client: &mut Endpoint, now: Instant, date: WallTime) -> Instant {
         let Some(Machine { file, change: change @ Some(_), client_key, .. }) =
             self.machines.get_mut(&Party::Client(number))
         else {
@@ -242,7 +239,7 @@ impl Seals {
     }
 
     /// Tells the protector of a node its present addresses.
-    pub(super) fn set_addresses(&mut self, id: u16, addresses: Addresses) {
+    pub(crate) fn set_addresses(&mut self, id: u16, addresses: Addresses) {
         if let Some(protector) = self.protector_of(id) {
             protector.set_addresses(REQUESTS, [addresses.requests]);
             protector.set_addresses(REQUESTS + 1, [addresses.requests]);
@@ -251,7 +248,7 @@ impl Seals {
     }
 
     /// Tells the protector of a node how many members its group has.
-    pub(super) fn set_members(&mut self, id: u16, count: usize) {
+    pub(crate) fn set_members(&mut self, id: u16, count: usize) {
         if let Some(protector) = self.protector_of(id) {
             protector.set_audience(REQUESTS + 1, count);
             // An aggregator may listen too.
@@ -294,7 +291,7 @@ impl Seals {
 
     /// Lets the receiver's packet protector authenticate and decrypt a datagram. Returns the plain
     /// datagram (`None` if the protector refuses or consumes it), and the verdict of the checker.
-    pub(super) fn open(
+    pub(crate) fn open(
         &mut self,
         now: Instant,
         date: WallTime,

@@ -5,75 +5,24 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use r2p2::server::Via;
 use r2p2::{Address, Instant};
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-use super::config::WorldConfig;
 use super::eavesdropper::alter;
-use super::event_queue::{EventQueue, ScheduledEvent};
-use super::observer::Observer;
 use super::traffic::{self, Traffic};
-use crate::event::EventKind;
+use crate::event::{EventKind, Fate};
 use crate::flight::{Flight, Party, describe, internal};
 use crate::network::{Crossing, Network, NetworkConfig};
-use crate::recording::{Fate, Sent};
+use crate::recording::Sent;
 use crate::streams::stream;
+use crate::world::config::WorldConfig;
+use crate::world::datagram::Datagram;
+use crate::world::record::observer::Observer;
+use crate::world::time::event_queue::{EventQueue, ScheduledEvent};
 
 /// A predicate that returns whether the network drops a datagram.
 type Rule = Box<dyn FnMut(&Flight<'_>) -> bool>;
-
-/// A datagram in flight.
-#[derive(Debug)]
-pub(super) struct Datagram {
-    /// Number of the datagram in its run; 0 until it has crossed the network.
-    pub(super) id: u64,
-    pub(super) to: Party,
-    pub(super) address: Address,
-    pub(super) via: Via,
-    pub(super) from: Address,
-    /// Name of the kind of message; see [`Flight::what`].
-    pub(super) what: &'static str,
-    /// The packet as its sender's core has written it.
-    pub(super) packet: Bytes,
-    /// The encrypted form of the packet, if it has one. The box keeps unencrypted datagrams small.
-    pub(super) sealed: Option<Box<Bytes>>,
-    /// Position of the datagram in its [exchange](crate::checkers::exchanges), a chain of datagrams
-    /// that cause each other; 0 until it is sent.
-    pub(super) position: u32,
-    /// Whether the network flipped a bit.
-    pub(super) is_corrupt: bool,
-}
-
-impl Datagram {
-    /// Creates a datagram that `sender` sends from the address `from` to the party `to` at `address`.
-    pub(super) fn new(
-        now: Instant,
-        (sender, from): (Party, Address),
-        (to, address): (Party, Address),
-        via: Via,
-        packet: Bytes,
-    ) -> Self {
-        let what = describe(now, sender, to, via, &packet).what;
-        Self { id: 0, to, address, via, from, what, packet, sealed: None, position: 0, is_corrupt: false }
-    }
-
-    /// Returns a copy for another receiver.
-    pub(super) fn copy_for(&self, to: Party, address: Address) -> Self {
-        Self { to, address, packet: self.packet.clone(), sealed: self.sealed.clone(), ..*self }
-    }
-
-    /// Returns the UDP payload.
-    pub(super) fn wire(&self) -> &Bytes {
-        self.sealed.as_deref().unwrap_or(&self.packet)
-    }
-
-    /// Returns whether the network has yet to copy the datagram for the receivers of a group.
-    pub(super) fn is_multicast(&self) -> bool {
-        self.via == Via::Group && self.address.ip().is_multicast()
-    }
-}
 
 /// The network of a world. It decides whether and when each datagram arrives, and counts them.
 pub struct Transit {
@@ -145,7 +94,7 @@ impl Transit {
         self.trace
     }
 
-    pub(super) fn config(&self) -> &NetworkConfig {
+    pub(crate) fn config(&self) -> &NetworkConfig {
         self.network.config()
     }
 
@@ -153,7 +102,8 @@ impl Transit {
         self.network.set_config(config);
     }
 
-    pub(super) fn set_distance(&mut self, party: Party, one_way: Duration) {
+    /// Moves a party away from all others: each datagram to it or from it takes `one_way` longer.
+    pub fn set_distance(&mut self, party: Party, one_way: Duration) {
         if let Some(link) = self.link_of(party) {
             self.network.set_distance(link, one_way);
         }
@@ -165,23 +115,25 @@ impl Transit {
         self.blocked.insert((from, to))
     }
 
-    pub(super) fn is_blocked(&self, from: Party, to: Party) -> bool {
+    pub(crate) fn is_blocked(&self, from: Party, to: Party) -> bool {
         self.blocked.contains(&(from, to))
     }
 
-    /// Ends all partitions.
-    pub(super) fn reconnect(&mut self) {
+    /// Ends all partitions, but keeps the rules of [`lose_when`](Self::lose_when).
+    pub fn reconnect(&mut self) {
         self.blocked.clear();
     }
 
-    /// Drops every datagram for which `rule` returns true. Returns the number of the rule.
-    pub(super) fn add_rule(&mut self, rule: Rule) -> u64 {
+    /// Drops every datagram for which `rule` returns true. Returns a number for
+    /// [`remove_rule`](Self::remove_rule).
+    pub fn lose_when(&mut self, rule: impl FnMut(&Flight<'_>) -> bool + 'static) -> u64 {
         self.last_rule += 1;
-        self.rules.push((self.last_rule, rule));
+        self.rules.push((self.last_rule, Box::new(rule)));
         self.last_rule
     }
 
-    pub(super) fn remove_rule(&mut self, number: u64) {
+    /// Removes a rule for dropping datagrams. `number` is the value that `lose_when` has returned.
+    pub fn remove_rule(&mut self, number: u64) {
         self.rules.retain(|(other, _)| *other != number);
     }
 
@@ -354,8 +306,10 @@ fn flip_a_bit(packet: Bytes, rng: &mut SmallRng) -> Bytes {
 
 #[cfg(test)]
 mod tests {
-    use super::super::addresses::peer_address;
+    use r2p2::server::Via;
+
     use super::*;
+    use crate::addresses::peer_address;
 
     const A: Party = Party::Node(1);
     const B: Party = Party::Node(2);
@@ -378,7 +332,7 @@ mod tests {
         assert!(cut.block(A, B) && !cut.block(A, B) && !cut.is_blocked(B, A));
         assert_eq!(arrival(&mut cut, true), None);
         cut.reconnect();
-        let rule = cut.add_rule(Box::new(|flight| flight.to == B));
+        let rule = cut.lose_when(|flight| flight.to == B);
         assert_eq!((arrival(&mut cut, true), cut.lost()), (None, 3));
         cut.remove_rule(rule);
         assert!((0..3).all(|_| arrival(&mut whole, true).is_some()));

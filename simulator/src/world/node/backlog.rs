@@ -5,18 +5,10 @@ use std::mem::take;
 use hovercraft_core::MemberId;
 use r2p2::Instant;
 
-use super::addresses::PEER_PORT;
-use super::transit::Datagram;
+use crate::addresses::PEER_PORT;
 use crate::network::{Full, Socket, Sockets};
-
-/// A completion signal that a node gets from its own disk or snapshot store.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Notice {
-    /// The disk has finished a sync.
-    Synced,
-    /// The snapshot store has finished a job.
-    SnapshotStoreDone,
-}
+use crate::world::datagram::Datagram;
+use crate::world::time::event_queue::Notice;
 
 /// Input that waits for a node: the datagrams in its sockets, and the local signals that have
 /// arrived while it was paused.
@@ -135,8 +127,8 @@ impl Backlog {
 mod tests {
     use r2p2::server::Via;
 
-    use super::super::addresses::{member, peer_address};
     use super::*;
+    use crate::addresses::{member, peer_address};
     use crate::flight::Party;
 
     fn push(backlog: &mut Backlog) {

@@ -16,23 +16,15 @@ use hovercraft_core::{
 };
 use prost::Message as _;
 use r2p2::{Address, Instant};
+use r2p2_seal::WallTime;
 use rand::Rng;
 use rand::seq::IndexedRandom;
 
-use super::addresses::{addresses, after_moves, first_membership, member, octets};
-use super::backlog::{Backlog, Notice};
-use super::clock::{Clock, true_time_of_day};
-use super::config::WorldConfig;
-use super::drive::DataCopy;
-use super::event_queue::{EventQueue, ScheduledEvent};
+use super::backlog::Backlog;
 use super::process::{Drained, End, Process};
-use super::program::Program;
-use super::snapshot_store::{Job, Step};
 use super::starter::{Launch, Starter};
-use super::timer::Timer;
 use super::traces::Traces;
-use super::transit::Datagram;
-use super::volume::Volume;
+use crate::addresses::{addresses, after_moves, first_membership, member, octets};
 use crate::checkers::process::ProcessCheckers;
 use crate::checkers::restored::Restored;
 use crate::checkers::{self, Checkers};
@@ -40,6 +32,15 @@ use crate::event::EventKind;
 use crate::flight::{internal, message};
 use crate::streams::{scramble, stream};
 use crate::twin::Twin;
+use crate::world::config::WorldConfig;
+use crate::world::datagram::Datagram;
+use crate::world::program::Program;
+use crate::world::storage::drive::DataCopy;
+use crate::world::storage::snapshot_store::{Job, Step};
+use crate::world::storage::volume::Volume;
+use crate::world::time::clock::{Clock, true_time_of_day, wall_time};
+use crate::world::time::event_queue::{EventQueue, Notice, ScheduledEvent};
+use crate::world::time::timer::Timer;
 
 /// Datagram counts of a node. A multicast datagram counts once for the sender, and once for each
 /// receiver.
@@ -87,6 +88,8 @@ pub struct Host {
     /// Whether the member that ran here last has lost its state, because it had no disk or its disk
     /// was replaced.
     is_gone: bool,
+    /// Whether the node is an independent worker behind a router.
+    is_worker: bool,
     traces: Traces,
     stopped: Option<StopReason>,
     backlog: Backlog,
@@ -94,7 +97,7 @@ pub struct Host {
     volume: Volume,
     /// Whether the data on the disk was replaced by an earlier copy since the last process started.
     is_put_back: bool,
-    /// Time that has passed in [leaps](super::World::leap), on top of the world's time.
+    /// Time that has passed in [leaps](crate::world::ClocksMut::leap), on top of the world's time.
     leaped: Duration,
     settings: HostSettings,
     /// Number of further outputs after which the node crashes, if it is to crash.
@@ -160,6 +163,7 @@ impl Host {
             boot_id: 0,
             identity: None,
             is_gone: false,
+            is_worker: world.router.is_some(),
             traces: Traces::default(),
             stopped: None,
             backlog: Backlog::default(),
@@ -203,6 +207,18 @@ impl Host {
         self.backlog.is_paused()
     }
 
+    /// Returns whether a process on this host has yet to decide under which identity it runs.
+    pub fn is_starting(&self) -> bool {
+        self.starter.is_some()
+    }
+
+    /// Returns whether the node on this host has lost its term, vote and log, so that it must
+    /// rejoin under a new identity (another incarnation). Always false behind a router.
+    pub fn is_gone(&self) -> bool {
+        // A router's workers make no promises.
+        self.is_gone && !self.is_worker
+    }
+
     /// Returns the identity of the node that runs here, or ran here last.
     pub fn member(&self) -> Option<MemberId> {
         self.identity.as_ref().map(|(me, _)| *me)
@@ -234,7 +250,7 @@ impl Host {
     /// Returns the present addresses of the node.
     pub fn addresses(&self) -> Addresses {
         let Addresses { peers, requests, group_requests } = addresses(self.id);
-        let now = |address| self.present(address);
+        let now = |address| after_moves(address, self.moves);
         Addresses { peers: now(peers), requests: now(requests), group_requests: group_requests.map(now) }
     }
 
@@ -252,7 +268,7 @@ impl Host {
     }
 
     /// Advances the time of day and the uptime.
-    pub(super) fn leap(&mut self, by: Duration) {
+    pub(crate) fn leap(&mut self, by: Duration) {
         self.leaped += by;
     }
 
@@ -286,23 +302,19 @@ impl Host {
 
     // Parts and state that only the world uses.
 
-    pub(super) fn process(&self) -> Option<&Process> {
+    pub(crate) fn process(&self) -> Option<&Process> {
         self.process.as_ref()
     }
 
-    pub(super) fn process_mut(&mut self) -> Option<&mut Process> {
+    pub(crate) fn process_mut(&mut self) -> Option<&mut Process> {
         self.process.as_mut()
     }
 
-    pub(super) fn node_mut(&mut self) -> Option<&mut Node> {
+    pub(crate) fn node_mut(&mut self) -> Option<&mut Node> {
         self.process.as_mut().map(Process::node_mut)
     }
 
-    pub(super) fn starter(&self) -> Option<&Starter> {
-        self.starter.as_ref()
-    }
-
-    pub(super) fn starter_mut(&mut self) -> Option<&mut Starter> {
+    pub(crate) fn starter_mut(&mut self) -> Option<&mut Starter> {
         self.starter.as_mut()
     }
 
@@ -319,11 +331,11 @@ impl Host {
         &mut self.backlog
     }
 
-    pub(super) fn timer(&self) -> &Timer {
+    pub(crate) fn timer(&self) -> &Timer {
         &self.timer
     }
 
-    pub(super) fn timer_mut(&mut self) -> &mut Timer {
+    pub(crate) fn timer_mut(&mut self) -> &mut Timer {
         &mut self.timer
     }
 
@@ -337,10 +349,15 @@ impl Host {
         self.boot_id
     }
 
-    /// Returns whether the member that ran here last has lost its state, because it had no disk or
-    /// its disk was replaced.
-    pub(super) fn is_gone(&self) -> bool {
-        self.is_gone
+    /// Returns the boot id (the random id of a node's storage) for the next node on this host. The
+    /// value stays the same until a node runs here.
+    pub(crate) fn next_boot_id(&self, world: &WorldConfig) -> u64 {
+        stream(world.seed, "next boot id", u64::from(self.id) << 32 | self.starts).random_range(1..=u64::MAX)
+    }
+
+    /// Returns the [time of day](Self::time_of_day) in the unit of packet protectors.
+    pub(super) fn date(&self, now: Instant) -> WallTime {
+        wall_time(self.time_of_day(now))
     }
 
     /// Returns the peer addresses of the other members that the process knows. If the network has
@@ -370,17 +387,6 @@ impl Host {
     pub(super) fn charge(&mut self, now: Instant, before: Packets) {
         let count = self.packets.sent + self.packets.received - before.sent - before.received;
         self.backlog.occupy(now + self.settings.datagram_time * count as u32);
-    }
-
-    /// Returns the current address of the host that corresponds to `first`, one of its initial
-    /// addresses.
-    pub(super) fn present(&self, first: Address) -> Address {
-        after_moves(first, self.moves)
-    }
-
-    /// Returns whether the host has moved away from `address`.
-    pub(super) fn has_left(&self, address: Address) -> bool {
-        octets(address)[2] != self.moves
     }
 
     /// Gives the host its next address.
@@ -430,7 +436,7 @@ impl Host {
     }
 
     /// Applies to the host's storage a write that the node's process makes during its startup.
-    pub(super) fn write(&mut self, write: Write, world: &WorldConfig) {
+    pub(crate) fn write(&mut self, write: Write, world: &WorldConfig) {
         if matches!(write, Write::SetAside(_)) {
             self.volume.replace(world, self.starts);
         }
@@ -445,7 +451,7 @@ impl Host {
 
     /// Prepares the host for a node whose admission to the group a test script has arranged:
     /// empties the storage, and stores `identity`.
-    pub(super) fn join(&mut self, identity: Identity, world: &WorldConfig) {
+    pub(crate) fn join(&mut self, identity: Identity, world: &WorldConfig) {
         for write in [Write::SetAside(identity.member.incarnation()), Write::Store(identity), Write::RemoveMark] {
             self.write(write, world);
         }
@@ -823,7 +829,7 @@ fn new_twin(number: u64, config: &ApplierConfig, world: &WorldConfig, program: &
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Registers;
+    use crate::registers::Registers;
 
     fn start(host: &mut Host, world: &WorldConfig) -> Started {
         let startup = Startup { identity: world.first_identity(1), is_stored: true, stale_store: None };

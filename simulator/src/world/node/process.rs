@@ -15,13 +15,9 @@ use hovercraft_core::{Node, Output};
 use r2p2::{Address, Instant};
 use rand::Rng;
 
-use super::addresses::PEER_PORT;
 use super::service_thread::{ServiceThread, Waiting};
-use super::snapshot_store::{Job, SnapshotStore};
-use super::tally::{self, CounterTotals};
-use super::transit::Datagram;
+use crate::addresses::PEER_PORT;
 use crate::bundles;
-use crate::check::observed::Observed;
 use crate::checkers::notices::{self, Knowledge};
 use crate::checkers::process::ProcessCheckers;
 use crate::checkers::replies::Replies;
@@ -30,6 +26,9 @@ use crate::checkers::self_check::SelfCheck;
 use crate::checkers::{self, Checkers, Violation};
 use crate::flight::{Party, message};
 use crate::twin::Twin;
+use crate::world::datagram::Datagram;
+use crate::world::record::tally::{self, CounterTotals};
+use crate::world::storage::snapshot_store::{Job, SnapshotStore};
 
 /// The collected outputs of a node.
 pub(super) struct Drained {
@@ -79,7 +78,7 @@ pub(super) enum End {
 }
 
 /// The memory of a node's process.
-pub(super) struct Process {
+pub(crate) struct Process {
     node: Node,
     applier: Applier,
     thread: ServiceThread,
@@ -107,7 +106,7 @@ pub(super) struct Process {
     /// Checks that the applier sends the replies that its work requires. It is created at the first
     /// work, if the checkers are on.
     owed_replies: Option<Replies>,
-    /// See [`HostSettings::may_halt`](super::HostSettings::may_halt).
+    /// See [`HostSettings::may_halt`](crate::world::HostSettings::may_halt).
     may_halt: bool,
     /// Whether a damaged snapshot has left the applier without a state, so that the node stops.
     has_lost_state: bool,
@@ -160,12 +159,12 @@ impl Process {
 
     /// Chooses at random how this process drives its node: whether it reports executed entries
     /// late, and whether it makes extra full passes. See
-    /// [`WorldConfig::varied_drivers`](super::WorldConfig::varied_drivers).
+    /// [`WorldConfig::varied_drivers`](crate::world::WorldConfig::varied_drivers).
     pub(super) fn draw_habits(&mut self, rng: &mut impl Rng) {
         (self.reports_late, self.passes_again) = (rng.random_ratio(1, 2), rng.random_ratio(1, 4));
     }
 
-    pub(super) fn node(&self) -> &Node {
+    pub(crate) fn node(&self) -> &Node {
         &self.node
     }
 
@@ -173,7 +172,7 @@ impl Process {
         &mut self.node
     }
 
-    pub(super) fn applier(&self) -> &Applier {
+    pub(crate) fn applier(&self) -> &Applier {
         &self.applier
     }
 
@@ -210,7 +209,7 @@ impl Process {
     }
 
     /// Notes that the next step of the node carries out a command of an operator.
-    pub(super) fn note_command(&mut self) {
+    pub(crate) fn note_command(&mut self) {
         self.checkers.iter_mut().for_each(ProcessCheckers::commanded);
     }
 
@@ -422,9 +421,10 @@ impl Process {
         }
         let (sent, earlier) = (RefCell::new(Vec::new()), for_twin.len());
         let send = &mut |to, packet| sent.borrow_mut().push((to, packet));
+        let probe = checkers.probe();
         // Returns false if a table has failed. The node then stops, and sends nothing more.
         let mut check = |applier: &mut Applier, work: Work, effect| {
-            let (packets, calls) = (sent.take(), Observed::of(applier).map(Observed::take_calls));
+            let (packets, calls) = (sent.take(), (probe.take_calls)(applier));
             if applier.store().is_some_and(|store| store.check().is_err()) {
                 return false;
             }
@@ -442,7 +442,7 @@ impl Process {
                 drained.judge(owed_replies.handled(&work, effect, calls.as_deref(), applier));
                 drained.judge(owed_replies.sent(&packets));
             }
-            if Observed::is_damaged(applier) {
+            if (probe.is_damaged)(applier) {
                 // The copies have not met the fault.
                 (*twin, *restored) = (None, None);
             }
@@ -466,7 +466,7 @@ impl Process {
             for_twin.splice(earlier.., [(work.clone(), None)]);
         }
         // The calls of an operation that has panicked belong to no effect.
-        Observed::of(applier).map(Observed::take_calls);
+        (probe.take_calls)(applier);
         handled
     }
 
@@ -582,7 +582,7 @@ impl Process {
 
     /// Lets the twin (the shadow applier with worker threads) finish its work, and compares its
     /// state with that of the applier.
-    pub(super) fn finish_workers(&mut self) -> checkers::Result {
+    pub(crate) fn finish_workers(&mut self) -> checkers::Result {
         self.twin.as_mut().map_or(Ok(()), |twin| twin.catch_up(&self.applier))
     }
 
@@ -592,7 +592,7 @@ impl Process {
     }
 
     /// Adds the counters of the process to `totals`.
-    pub(super) fn add_counters(&self, totals: &mut CounterTotals) {
+    pub(crate) fn add_counters(&self, totals: &mut CounterTotals) {
         tally::add_node(totals, &self.node, &self.applier, self.twin.as_ref());
     }
 }

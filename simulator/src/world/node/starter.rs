@@ -89,7 +89,7 @@ pub(super) enum Action {
 }
 
 /// A process that has not decided yet under which identity it runs.
-pub(super) struct Starter {
+pub(crate) struct Starter {
     launch: Launch,
     /// The other nodes that the starting node's configuration lists.
     known: Vec<NodeId>,
@@ -176,7 +176,7 @@ impl Starter {
     }
 
     /// Tells the process the present `requests` addresses of the hosts, as a name server does.
-    pub(super) fn set_seeds(&mut self, hosts: &[Address]) {
+    pub(crate) fn set_seeds(&mut self, hosts: &[Address]) {
         let seeds = self.known.iter().map(|node| hosts[usize::from(node.0 - 1)]).collect();
         self.link.0.borrow_mut().endpoint.set_seeds(seeds);
     }

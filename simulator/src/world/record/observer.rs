@@ -2,13 +2,15 @@
 //! the cause of a failure, and never influence the run.
 
 use std::collections::VecDeque;
+use std::time::Duration;
 
 use r2p2::Instant;
 
-use super::config::WorldConfig;
+use super::failovers::Failovers;
 use crate::checkers::{self, Violation};
 use crate::event::{Event, EventKind};
 use crate::recording::Recording;
+use crate::world::config::WorldConfig;
 
 /// Numbers of injected faults.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -56,28 +58,30 @@ pub struct Faults {
 const RECENT_MAX: usize = 64;
 
 /// Keeps the record of a run.
-pub(super) struct Observer {
+pub struct Observer {
     /// Whether a violation is stored and ends the run. If false, a violation panics.
     collects: bool,
     violation: Option<Violation>,
     faults: Faults,
+    failovers: Failovers,
     recent: VecDeque<Event>,
     recording: Option<Box<Recording>>,
 }
 
 impl Observer {
-    pub(super) fn new(config: &WorldConfig) -> Self {
+    pub(crate) fn new(config: &WorldConfig) -> Self {
         Self {
             collects: config.collect,
             violation: None,
             faults: Faults::default(),
+            failovers: Failovers::default(),
             recent: VecDeque::new(),
             recording: config.recording.map(|wanted| Box::new(Recording::new(wanted, config.hosts(), config.clients))),
         }
     }
 
-    /// Returns the first violation of the run.
-    pub(super) fn violation(&self) -> Option<&Violation> {
+    /// Returns the first violated invariant, if [`WorldConfig::collect`] is set.
+    pub fn violation(&self) -> Option<&Violation> {
         self.violation.as_ref()
     }
 
@@ -86,7 +90,7 @@ impl Observer {
     /// # Panics
     /// At a violation, unless [`WorldConfig::collect`] is set.
     #[inline]
-    pub(super) fn judge(&mut self, now: Instant, found: checkers::Result) {
+    pub(crate) fn judge(&mut self, now: Instant, found: checkers::Result) {
         let Err(violation) = found else { return };
         assert!(self.collects, "{violation}");
         if self.violation.is_none() {
@@ -95,38 +99,49 @@ impl Observer {
         }
     }
 
-    pub(super) fn faults(&self) -> Faults {
+    /// Returns the number of faults injected so far.
+    pub fn faults(&self) -> Faults {
         self.faults
     }
 
     /// Returns the numbers of faults, so that the caller can count one.
-    pub(super) fn faults_mut(&mut self) -> &mut Faults {
+    pub(crate) fn faults_mut(&mut self) -> &mut Faults {
         &mut self.faults
     }
 
+    /// Returns the duration of every failover: the time from the exit of a leader until a client
+    /// had the reply to an operation that was committed afterwards.
+    pub fn failovers(&self) -> &[Duration] {
+        self.failovers.durations()
+    }
+
+    pub(crate) fn failovers_mut(&mut self) -> &mut Failovers {
+        &mut self.failovers
+    }
+
     /// Returns the most recent events, oldest first.
-    pub(super) fn recent(&self) -> impl Iterator<Item = &Event> {
+    pub fn recent(&self) -> impl Iterator<Item = &Event> {
         self.recent.iter()
     }
 
     /// Returns the recording, if the run is recorded.
-    pub(super) fn recording(&mut self) -> Option<&mut Recording> {
+    pub(crate) fn recording(&mut self) -> Option<&mut Recording> {
         self.recording.as_deref_mut()
     }
 
     /// Ends the recording at `now`, and returns it.
-    pub(super) fn take_recording(&mut self, now: Instant) -> Option<Recording> {
+    pub(crate) fn take_recording(&mut self, now: Instant) -> Option<Recording> {
         let mut recording = self.recording.take()?;
         recording.end = now;
         Some(*recording)
     }
 
-    pub(super) fn record(&mut self, now: Instant, what: EventKind) {
+    pub(crate) fn record(&mut self, now: Instant, what: EventKind) {
         self.record_with(now, what, String::new);
     }
 
     /// Records an event together with details for the recording.
-    pub(super) fn record_with(&mut self, now: Instant, what: EventKind, detail: impl FnOnce() -> String) {
+    pub(crate) fn record_with(&mut self, now: Instant, what: EventKind, detail: impl FnOnce() -> String) {
         // Later events cannot have caused the violation.
         if self.violation.is_some() {
             return;

@@ -13,8 +13,82 @@ use crate::twin::Twin;
 /// Counters by name.
 pub type CounterTotals = BTreeMap<&'static str, u64>;
 
+/// Names of the counters for the actions of simulated operators.
+const OPERATOR_COUNTERS: [&str; 7] = [
+    "operator_commands",
+    "nodes_stopped_by_recipes",
+    "backups_checked",
+    "clusters_restored",
+    "restores_crashed",
+    "nodes_left_behind",
+    "key_steps",
+];
+
+/// Names of the counters for events during the startup of nodes.
+const START_COUNTERS: [&str; 6] = [
+    "launches_crashed",
+    "starts_with_stale_store",
+    "stale_stores_set_aside",
+    "clusters_founded",
+    "stores_broken",
+    "restarts_for_damage",
+];
+
+/// Names of the counters of rare faults, and of the situations that they cause.
+const RARE_COUNTERS: [&str; 12] = [
+    "late_commands",
+    "volumes_returned",
+    "feedback_refused",
+    "restarts_for_space",
+    "disks_freed_by_operator",
+    "outages",
+    "slow_starts",
+    "power_losses",
+    "votes_lost",
+    "replies_held_back",
+    "leaders_with_shorter_log",
+    "leaders_with_much_shorter_log",
+];
+
+/// Names of the counters of upgrades.
+const PROGRAM_COUNTERS: [&str; 2] = ["programs_replaced", "programs_refused"];
+
+/// The world's own counters, such as that of replaced programs, plus the summed counters of the nodes
+/// and aggregators that have ended.
+#[derive(Debug)]
+pub struct Tally {
+    totals: CounterTotals,
+}
+
+impl Tally {
+    /// Creates a tally in which the world's own counters are 0, so that every report names them.
+    pub(crate) fn new() -> Self {
+        let names = [&OPERATOR_COUNTERS[..], &START_COUNTERS, &RARE_COUNTERS, &PROGRAM_COUNTERS].concat();
+        Self { totals: names.into_iter().map(|name| (name, 0)).collect() }
+    }
+
+    /// Adds one to one of the world's own counters.
+    pub fn count(&mut self, name: &'static str) {
+        *self.totals.entry(name).or_default() += 1;
+    }
+
+    /// Returns how often [`count`](Self::count) was called with `name`.
+    pub fn counted(&self, name: &str) -> u64 {
+        self.totals.get(name).copied().unwrap_or(0)
+    }
+
+    pub(crate) fn totals(&self) -> &CounterTotals {
+        &self.totals
+    }
+
+    /// Returns the totals, so that a process that ends can add its counters.
+    pub(crate) fn totals_mut(&mut self) -> &mut CounterTotals {
+        &mut self.totals
+    }
+}
+
 /// Adds the most useful counters of a client, with names that start with `client_`.
-pub(super) fn add_client(totals: &mut CounterTotals, counters: &ClientCounters) {
+pub(crate) fn add_client(totals: &mut CounterTotals, counters: &ClientCounters) {
     for (name, count) in [
         ("client_timeouts", counters.timeouts),
         ("client_responses_late", counters.responses_late),
@@ -35,7 +109,7 @@ pub(super) fn add_client(totals: &mut CounterTotals, counters: &ClientCounters) 
 
 /// Adds the counters of an aggregator that show how it was used. The aggregator has more counters
 /// for a closer look.
-pub(super) fn add_aggregator(totals: &mut CounterTotals, counters: &Counters) {
+pub(crate) fn add_aggregator(totals: &mut CounterTotals, counters: &Counters) {
     for (name, count) in [
         ("aggregator_acks_counted", counters.acks_counted),
         ("aggregator_acks_other_arm", counters.acks_ignored_other_arm),
@@ -52,7 +126,7 @@ pub(super) fn add_aggregator(totals: &mut CounterTotals, counters: &Counters) {
 
 /// Adds a packet protector's counts of opened packets, refused packets and answered challenges,
 /// with names that start with `protector_`.
-pub(super) fn add_protector(totals: &mut CounterTotals, counters: &ProtectorCounters) {
+pub(crate) fn add_protector(totals: &mut CounterTotals, counters: &ProtectorCounters) {
     for (name, count) in [
         ("protector_opened", counters.packets_opened),
         ("protector_refused_copies", counters.packets_refused_copies),
@@ -66,7 +140,7 @@ pub(super) fn add_protector(totals: &mut CounterTotals, counters: &ProtectorCoun
 }
 
 /// Adds the counters of a node, and the most useful ones of its applier and session table.
-pub(super) fn add_node(totals: &mut CounterTotals, node: &Node, applier: &Applier, twin: Option<&Twin>) {
+pub(crate) fn add_node(totals: &mut CounterTotals, node: &Node, applier: &Applier, twin: Option<&Twin>) {
     let sessions = applier.sessions().counters();
     let applier = applier.counters();
     let more = [

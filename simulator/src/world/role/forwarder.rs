@@ -8,17 +8,17 @@ use r2p2::{Address, Instant};
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-use super::addresses::{GROUP, request_address};
-use super::config::WorldConfig;
+use crate::addresses::{GROUP, request_address};
 use crate::checkers;
 use crate::checkers::admission::Admission;
 use crate::checkers::routing::Routing;
 use crate::checkers::self_check::SelfCheck;
 use crate::flight::Party;
+use crate::world::config::WorldConfig;
 
 /// The core of the gateway or of the router, with the checkers of its behaviour.
 #[derive(Debug)]
-pub(super) enum Forwarder {
+pub(crate) enum Forwarder {
     Gateway(Box<Gateway>, Admission, SelfCheck),
     Router(Box<Router>, Routing, SelfCheck),
 }
@@ -57,14 +57,14 @@ impl Forwarder {
         Some(Self::Gateway(Box::new(Gateway::new(config, rng.random())), records, SelfCheck::new(Party::Gateway)))
     }
 
-    pub(super) fn gateway(&self) -> Option<&Gateway> {
+    pub(crate) fn gateway(&self) -> Option<&Gateway> {
         match self {
             Self::Gateway(core, ..) => Some(core),
             Self::Router(..) => None,
         }
     }
 
-    pub(super) fn router(&self) -> Option<&Router> {
+    pub(crate) fn router(&self) -> Option<&Router> {
         match self {
             Self::Router(core, ..) => Some(core),
             Self::Gateway(..) => None,

@@ -2,9 +2,9 @@
 
 use std::collections::VecDeque;
 
-use super::clock::Clock;
-use super::timer::Timer;
-use super::transit::Datagram;
+use crate::world::datagram::Datagram;
+use crate::world::time::clock::Clock;
+use crate::world::time::timer::Timer;
 
 /// Maximum number of datagrams that wait for a paused process.
 const WAITING_MAX: usize = 256;
@@ -12,7 +12,7 @@ const WAITING_MAX: usize = 256;
 /// The simulated machine of an aggregator, gateway or router, whose sans-IO state machine has the
 /// type `C`. No state outlasts its process.
 #[derive(Debug)]
-pub(super) struct RoleHost<C> {
+pub(crate) struct RoleHost<C> {
     core: Option<C>,
     /// The datagrams that wait for the process. `None` unless it is paused.
     waiting: Option<VecDeque<Datagram>>,
@@ -22,12 +22,12 @@ pub(super) struct RoleHost<C> {
 
 impl<C> RoleHost<C> {
     /// Creates a host on which nothing runs.
-    pub(super) fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self { core: None, waiting: None, timer: Timer::default(), starts: 0 }
     }
 
     /// Returns the core, if a process runs.
-    pub(super) fn core(&self) -> Option<&C> {
+    pub(crate) fn core(&self) -> Option<&C> {
         self.core.as_ref()
     }
 
@@ -41,11 +41,11 @@ impl<C> RoleHost<C> {
         self.starts
     }
 
-    pub(super) fn timer(&self) -> &Timer {
+    pub(crate) fn timer(&self) -> &Timer {
         &self.timer
     }
 
-    pub(super) fn timer_mut(&mut self) -> &mut Timer {
+    pub(crate) fn timer_mut(&mut self) -> &mut Timer {
         &mut self.timer
     }
 
@@ -92,8 +92,8 @@ mod tests {
     use r2p2::Instant;
     use r2p2::server::Via;
 
-    use super::super::addresses::peer_address;
     use super::*;
+    use crate::addresses::peer_address;
     use crate::flight::Party;
 
     #[test]

@@ -11,8 +11,8 @@ use hovercraft_storage::{DiskJournal, DiskStorage};
 use r2p2::Instant;
 use rand::rngs::SmallRng;
 
-use crate::Latency;
 use crate::checkers::durable::Acknowledged;
+use crate::network::Latency;
 
 /// Speed of the disks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -61,7 +61,7 @@ pub struct StorageConfig {
     /// Size at which a segment of the journal is full, in bytes.
     pub segment_bytes: u64,
     /// Whether the durability is `sync`. Otherwise it is `os`, and the end of a process loses
-    /// nothing; but see [`Volume::copy_after_power_loss`](super::Volume::copy_after_power_loss).
+    /// nothing; but see [`Volume::copy_after_power_loss`](crate::world::Volume::copy_after_power_loss).
     pub syncs: bool,
     /// Whether a full disk still takes writes to the existing pages of a file.
     pub overwrites_in_place: bool,
@@ -79,7 +79,7 @@ impl Default for StorageConfig {
     }
 }
 
-/// A copy of a node's data ([`Volume::copy`](super::Volume::copy)).
+/// A copy of a node's data ([`Volume::copy`](crate::world::Volume::copy)).
 #[derive(Clone, Debug)]
 pub struct DataCopy {
     disk: SimulatedDisk,

@@ -47,7 +47,7 @@ pub enum Step {
 }
 
 /// A node's snapshot thread. See the [module](self).
-pub(super) struct SnapshotStore {
+pub(crate) struct SnapshotStore {
     config: DiskConfig,
     rng: SmallRng,
     kept: Box<dyn snapshot::SnapshotStore>,
@@ -65,7 +65,7 @@ pub(super) struct SnapshotStore {
 
 /// A job for the snapshot store.
 #[derive(Debug)]
-pub(super) enum Job {
+pub(crate) enum Job {
     Take(SnapshotWanted, Box<Frozen>),
     Save(SnapshotWanted, Box<Frozen>),
     Work(SnapshotStoreWork),
@@ -103,13 +103,13 @@ impl SnapshotStore {
 
     /// Adds a job. If the job begins at once, returns its duration; the caller then calls
     /// [`SnapshotStore::end`].
-    pub(super) fn push(&mut self, job: Job) -> Option<Duration> {
+    pub(crate) fn push(&mut self, job: Job) -> Option<Duration> {
         self.work.push_back(job);
         if self.work.len() == 1 { self.begin() } else { None }
     }
 
     /// Carries out the current job, if there is one, and returns the event for the node.
-    pub(super) fn end(&mut self, journal: &mut dyn Journal) -> Result<Option<SnapshotStoreEvent>, StorageError> {
+    pub(crate) fn end(&mut self, journal: &mut dyn Journal) -> Result<Option<SnapshotStoreEvent>, StorageError> {
         match self.work.pop_front() {
             Some(Job::Take(wanted, frozen)) => {
                 assert_eq!(frozen.applied(), wanted.index, "a snapshot is taken at its index");
@@ -174,7 +174,7 @@ impl SnapshotStore {
     }
 
     /// Returns the additional time for a step that begins now.
-    pub(super) fn take_delay(&mut self, step: Step) -> Duration {
+    pub(crate) fn take_delay(&mut self, step: Step) -> Duration {
         self.delays.remove(&step).inspect(|_| self.delayed += 1).unwrap_or_default()
     }
 
@@ -195,7 +195,7 @@ impl SnapshotStore {
     }
 
     /// Returns the tables of a durable node.
-    pub(super) fn store(&self) -> Option<&Arc<Store>> {
+    pub(crate) fn store(&self) -> Option<&Arc<Store>> {
         self.store.as_ref()
     }
 
@@ -218,7 +218,7 @@ impl SnapshotStore {
 
     /// Whether the node's table database holds this snapshot, so that it can be loaded without a
     /// snapshot file.
-    pub(super) fn is_in_store(&self, info: &SnapshotInfo) -> bool {
+    pub(crate) fn is_in_store(&self, info: &SnapshotInfo) -> bool {
         self.store.as_ref().is_some_and(|store| store.has(info))
     }
 
@@ -244,18 +244,18 @@ impl SnapshotStore {
     }
 
     /// Changes how long jobs take.
-    pub(super) fn set_config(&mut self, config: DiskConfig) {
+    pub(crate) fn set_config(&mut self, config: DiskConfig) {
         self.config = config;
     }
 
     /// Opens a snapshot for reading.
-    pub(super) fn open(&mut self, info: &SnapshotInfo) -> Result<Option<Opened>, StorageError> {
+    pub(crate) fn open(&mut self, info: &SnapshotInfo) -> Result<Option<Opened>, StorageError> {
         self.kept.open(info.id)
     }
 
     /// Returns the term of the last entry in the snapshot or checkpoint at this index, if the
     /// snapshot store has one.
-    pub(super) fn term_at(&self, index: LogIndex) -> Option<Term> {
+    pub(crate) fn term_at(&self, index: LogIndex) -> Option<Term> {
         self.kept.list().into_iter().chain(self.checkpoint()).find(|info| info.index == index).map(|info| info.term)
     }
 }

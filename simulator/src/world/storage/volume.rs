@@ -17,15 +17,15 @@ use r2p2::Instant;
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-use super::config::WorldConfig;
 use super::disk::{DiskConfig, DiskThread};
 use super::drive::{DataCopy, Drive, Mounted, NextStart, Restoration, StoreDamage, snapshot_path};
 use super::small_disk::Squeeze;
 use super::snapshot_store::{SnapshotStore, Step};
-use super::tally::CounterTotals;
 use crate::checkers::{self, Checkers, Violation, persisted};
 use crate::event::DiskFault;
 use crate::streams::stream;
+use crate::world::config::WorldConfig;
+use crate::world::record::tally::CounterTotals;
 
 /// Exclusive upper bound on the file changes that a killed process still makes for its present work.
 const LAST_CHANGES_MAX: u32 = 8;
@@ -108,7 +108,7 @@ pub struct Volume {
 
 impl Volume {
     /// Creates an empty volume for the host `id`, on which `starts` processes have run.
-    pub(super) fn new(world: &WorldConfig, id: u16, starts: u64, snapshot_store_seed: u64) -> Self {
+    pub(crate) fn new(world: &WorldConfig, id: u16, starts: u64, snapshot_store_seed: u64) -> Self {
         let mut rng = stream(world.seed, "disk", u64::from(id) << 32 | starts);
         let drive = world.node.durable.then(|| Drive::new(world.storage, (world.node.group, NodeId(id)), rng.random()));
         Self {
@@ -229,13 +229,13 @@ impl Volume {
         self.rots_at_seal = true;
     }
 
-    pub(super) fn break_store(&mut self, damage: StoreDamage) {
+    pub(crate) fn break_store(&mut self, damage: StoreDamage) {
         assert!(self.thread.is_none(), "a store is broken only while its node does not run");
         self.drive.as_mut().expect("only durable nodes have data").break_store(damage);
     }
 
     /// Returns the data that a start finds, if a fault has broken the store.
-    pub(super) fn broken_data(&self) -> Option<Data> {
+    pub(crate) fn broken_data(&self) -> Option<Data> {
         self.drive.as_ref()?.broken_data()
     }
 
@@ -302,7 +302,7 @@ impl Volume {
         self.is_snapshot_store_full = is_full;
     }
 
-    /// Lets another program take space on a [small](super::StorageConfig::is_small) disk until the
+    /// Lets another program take space on a [small](crate::world::StorageConfig::is_small) disk until the
     /// time `until`.
     pub fn squeeze(&mut self, squeeze: Squeeze, until: Instant) {
         self.drive.iter_mut().for_each(|drive| drive.squeeze(squeeze, until));
@@ -319,7 +319,7 @@ impl Volume {
     }
 
     /// Measures a small disk if that is due; see [`Drive::measure`].
-    pub(super) fn measure(&mut self, now: Instant, node: Option<&Node>, state: &mut u64) -> Option<DiskSpace> {
+    pub(crate) fn measure(&mut self, now: Instant, node: Option<&Node>, state: &mut u64) -> Option<DiskSpace> {
         self.drive.as_mut()?.measure(now, node, state).unwrap_or_else(|what| {
             let rule = "a node stays above the floor of an unshared disk of the documented size (protocol.md §7.19)";
             self.found = self.found.clone().and(Err(Violation::RuleBroken { rule, node: self.node, what }));
@@ -339,19 +339,19 @@ impl Volume {
     }
 
     /// Sets or repairs a fault of the disk. Returns whether that changes anything.
-    pub(super) fn set_fault(&mut self, fault: Option<DiskFault>) -> bool {
+    pub(crate) fn set_fault(&mut self, fault: Option<DiskFault>) -> bool {
         self.drive.as_mut().is_some_and(|drive| drive.set_fault(fault) != fault)
     }
 
     /// Cancels all injected crashes and disk faults (traps) that have not occurred yet.
-    pub(super) fn spare(&mut self) {
+    pub(crate) fn spare(&mut self) {
         (self.trap, self.crashes_at_install, self.rots_at_vote) = (None, false, false);
         self.rots_at_seal = false;
         self.drive.iter().for_each(|drive| drive.disk().set_trap(None));
     }
 
     /// Replaces the volume by an empty one, after `starts` processes have run on the host.
-    pub(super) fn replace(&mut self, world: &WorldConfig, starts: u64) {
+    pub(crate) fn replace(&mut self, world: &WorldConfig, starts: u64) {
         *self = Self {
             counters: Counters {
                 slow_steps: self.counters.slow_steps + self.snapshot_store.delayed(),
@@ -363,16 +363,16 @@ impl Volume {
     }
 
     /// Replaces the data by a copy.
-    pub(super) fn put_back(&mut self, copy: DataCopy) {
+    pub(crate) fn put_back(&mut self, copy: DataCopy) {
         self.drive.as_mut().expect("only durable nodes have data").put_back(copy);
     }
 
     /// Runs `cluster restore` on the disk; see [`Drive::restore`].
-    pub(super) fn restore(&mut self, backup: Opened, first: &Membership, may_crash: bool) -> Restoration {
+    pub(crate) fn restore(&mut self, backup: Opened, first: &Membership, may_crash: bool) -> Restoration {
         self.drive.as_mut().expect("only durable nodes have data").restore(backup, first, may_crash)
     }
 
-    pub(super) fn add_counters(&self, totals: &mut CounterTotals) {
+    pub(crate) fn add_counters(&self, totals: &mut CounterTotals) {
         let Counters { crashes_between_file_changes, starts_crashed, starts_behind_snapshot, audits, .. } =
             self.counters;
         for (name, count) in [
@@ -395,7 +395,7 @@ impl Volume {
     ///
     /// # Panics
     /// If the files cannot be loaded.
-    pub(super) fn load(&mut self, identity: &Identity) -> Option<Stored> {
+    pub(crate) fn load(&mut self, identity: &Identity) -> Option<Stored> {
         if self.thread.is_some() {
             self.crash();
         }
@@ -429,13 +429,13 @@ impl Volume {
     }
 
     /// Whether an injected crash (a trap) has killed the current process.
-    pub(super) fn has_crashed(&self) -> bool {
+    pub(crate) fn has_crashed(&self) -> bool {
         self.trap.is_some() && self.drive.as_ref().is_some_and(|drive| drive.disk().has_crashed())
     }
 
     /// Handles the end of the process, and perhaps that of its machine. The sync and the snapshot
     /// store job in progress stop after a random number of file changes.
-    pub(super) fn crash(&mut self) {
+    pub(crate) fn crash(&mut self) {
         let was_trapped = self.has_crashed();
         if std::mem::take(&mut self.closes) && !was_trapped {
             self.thread = None;
@@ -464,12 +464,12 @@ impl Volume {
 
     // The work of a process.
 
-    pub(super) fn snapshot_store(&mut self) -> &mut SnapshotStore {
+    pub(crate) fn snapshot_store(&mut self) -> &mut SnapshotStore {
         &mut self.snapshot_store
     }
 
     /// Calls `read` with the journal, which is empty if there is no disk.
-    pub(super) fn with_journal<R>(&mut self, read: impl FnOnce(&mut SnapshotStore, &mut dyn Journal) -> R) -> R {
+    pub(crate) fn with_journal<R>(&mut self, read: impl FnOnce(&mut SnapshotStore, &mut dyn Journal) -> R) -> R {
         match &mut self.thread {
             Some(thread) => read(&mut self.snapshot_store, thread.journal()),
             None => read(&mut self.snapshot_store, &mut MemoryJournal::default()),
@@ -478,7 +478,7 @@ impl Volume {
 
     /// Queues a batch of writes for the disk. If a sync begins, returns its duration; the caller
     /// then calls [`Volume::end_sync`].
-    pub(super) fn submit(&mut self, batch: Persist) -> Option<Duration> {
+    pub(crate) fn submit(&mut self, batch: Persist) -> Option<Duration> {
         self.thread.as_mut().expect("durable nodes have disks").push(batch);
         self.begin_sync()
     }
@@ -489,7 +489,7 @@ impl Volume {
 
     /// Ends the current sync. Returns the number of the last durable batch of writes, and the
     /// duration of the next sync if one begins.
-    pub(super) fn end_sync(&mut self) -> Result<(u64, Option<Duration>), StorageError> {
+    pub(crate) fn end_sync(&mut self) -> Result<(u64, Option<Duration>), StorageError> {
         let (drive, thread) = self.drive.as_mut().zip(self.thread.as_mut()).expect("a sync is in progress");
         let (is_due, is_audited_during) = (drive.is_audit_due(), self.rng.random());
         let (written, checked) = match is_due && is_audited_during && self.is_audited {
@@ -534,7 +534,7 @@ impl Volume {
     }
 
     /// Lets the node's store do its idle-time work, if the disk has been idle for long enough.
-    pub(super) fn rest_if_idle(&mut self, now: Instant) -> Result<(), StorageError> {
+    pub(crate) fn rest_if_idle(&mut self, now: Instant) -> Result<(), StorageError> {
         let (Some(drive), Some(thread)) = (&mut self.drive, &mut self.thread) else { return Ok(()) };
         if thread.rest_if_idle(now)? {
             drive.disk().run_background();
@@ -548,7 +548,7 @@ impl Volume {
 
     /// Ends the current job of the snapshot store. Returns the event for the node, and the duration
     /// of the next job.
-    pub(super) fn end_job(&mut self) -> Result<(Option<SnapshotStoreEvent>, Option<Duration>), StorageError> {
+    pub(crate) fn end_job(&mut self) -> Result<(Option<SnapshotStoreEvent>, Option<Duration>), StorageError> {
         let snapshot_store = &mut self.snapshot_store;
         let (is_taking, is_sealing) = (snapshot_store.is_taking(), snapshot_store.is_sealing());
         let event = match (&mut self.drive, &mut self.thread) {
@@ -601,7 +601,7 @@ impl Volume {
 
     /// Checks that the entry `index` of the node's log survives any crash, if there is a disk. Also
     /// returns any violation that a start or an earlier check of the files has found.
-    pub(super) fn check_persisted(&self, node: &Node, index: LogIndex) -> checkers::Result {
+    pub(crate) fn check_persisted(&self, node: &Node, index: LogIndex) -> checkers::Result {
         let Some(stored) = self.stored() else { return Ok(()) };
         self.found.clone()?;
         // Such a node counts nothing. Its interim log may end at a snapshot that it has replaced since.
@@ -625,7 +625,7 @@ impl Volume {
 
     /// Checks, once for each process, that the restored log has not dropped a committed entry for
     /// whose quorum this node's copy may have counted.
-    pub(super) fn check_restored(&mut self, node: &Node, checkers: &Checkers) -> checkers::Result {
+    pub(crate) fn check_restored(&mut self, node: &Node, checkers: &Checkers) -> checkers::Result {
         let Some((loaded, stored_term)) = self.loaded.take_if(|_| node.damaged_at().is_none()) else { return Ok(()) };
         self.started_from = node.snapshots().map(|info| info.index).fold(self.started_from, u64::max);
         let next = node.consensus().log().last() + 1;
@@ -641,7 +641,7 @@ impl Volume {
 
     /// Checks that the vote or the entries that a message of the node promises survive any crash, if
     /// there is a disk.
-    pub(super) fn check_promise(
+    pub(crate) fn check_promise(
         &self,
         node: &Node,
         to: Destination,

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use hovercraft_core::UnixTime;
 use r2p2::Instant;
+use r2p2_seal::WallTime;
 use rand::Rng;
 
 /// Settings for all clocks of a world.
@@ -22,8 +23,13 @@ pub struct ClockConfig {
 }
 
 /// Returns the true time of day at the moment `now` of a world.
-pub(super) fn true_time_of_day(now: Instant) -> UnixTime {
+pub(crate) fn true_time_of_day(now: Instant) -> UnixTime {
     UnixTime::from_nanos(1_800_000_000_000_000_000) + now.since(Instant::ZERO)
+}
+
+/// Converts a time of day to the microseconds that packet protectors read.
+pub(crate) fn wall_time(time: UnixTime) -> WallTime {
+    time.as_nanos() / 1000
 }
 
 /// Rate of a clock without drift, in parts per million.
@@ -31,7 +37,7 @@ const EVEN: u64 = 1_000_000;
 
 /// The monotonic clock of a process. It may drift, jump ahead and stand still.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Clock {
+pub(crate) struct Clock {
     /// A reference moment in the world's time. `local` is what the clock would show then, in
     /// nanoseconds, if it could go backwards.
     world: Instant,
@@ -51,7 +57,7 @@ impl Default for Clock {
 
 impl Clock {
     /// Creates a clock that starts now.
-    pub(super) fn start<R: Rng>(now: Instant, config: ClockConfig, rng: &mut R) -> Self {
+    pub(crate) fn start<R: Rng>(now: Instant, config: ClockConfig, rng: &mut R) -> Self {
         let drift = i64::from(config.drift_ppm_max);
         let drift = if drift == 0 { 0 } else { rng.random_range(-drift..=drift) };
         let start = config.start_max.as_nanos() as u64;
@@ -63,7 +69,7 @@ impl Clock {
 
     /// Returns the local time at a moment of the world, which must not be before the last change of
     /// the clock.
-    pub(super) fn local(&self, world: Instant) -> Instant {
+    pub(crate) fn local(&self, world: Instant) -> Instant {
         let nanos = self.unbound(world).clamp(0, u64::MAX.into());
         self.floor.max(Instant::from_nanos(nanos as u64))
     }
@@ -87,23 +93,23 @@ impl Clock {
 
     /// Sets the drift in parts per million, from now on. The rate is at least half that of the
     /// world.
-    pub(super) fn set_drift(&mut self, now: Instant, ppm: i64) {
+    pub(crate) fn set_drift(&mut self, now: Instant, ppm: i64) {
         self.rebase(now);
         self.rate = EVEN.saturating_add_signed(ppm).max(EVEN / 2);
     }
 
-    pub(super) fn jump(&mut self, now: Instant, by: Duration) {
+    pub(crate) fn jump(&mut self, now: Instant, by: Duration) {
         self.rebase(now);
         self.local += by.as_nanos() as i128;
     }
 
-    pub(super) fn set_back(&mut self, now: Instant, by: Duration) {
+    pub(crate) fn set_back(&mut self, now: Instant, by: Duration) {
         self.rebase(now);
         self.local -= by.as_nanos() as i128;
     }
 
     /// Ends a standstill: the clock continues from the time that it shows.
-    pub(super) fn go_on(&mut self, now: Instant) {
+    pub(crate) fn go_on(&mut self, now: Instant) {
         self.rebase(now);
         self.local = self.local.max(self.floor.as_nanos().into());
     }

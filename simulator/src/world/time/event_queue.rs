@@ -5,15 +5,14 @@ use std::time::Duration;
 use hovercraft_core::MemberId;
 use r2p2::Instant;
 
-use super::backlog::Notice;
 use super::timer::WakeUp;
-use super::transit::Datagram;
 use crate::flight::Party;
 use crate::schedule::Schedule;
+use crate::world::datagram::Datagram;
 
 /// Something that happens at a later time.
 #[derive(Debug)]
-pub(super) enum ScheduledEvent {
+pub(crate) enum ScheduledEvent {
     /// A datagram has crossed the network and reaches the receiver's link.
     Arrive(Datagram),
     /// A datagram reaches its receiver.
@@ -32,13 +31,22 @@ pub(super) enum ScheduledEvent {
     Applied { id: u16 },
 }
 
+/// A completion signal that a node gets from its own disk or snapshot store.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Notice {
+    /// The disk has finished a sync.
+    Synced,
+    /// The snapshot store has finished a job.
+    SnapshotStoreDone,
+}
+
 /// Maximum number of events at one instant. More events mean that some core keeps asking for an
 /// immediate wake-up, so that time never advances.
 const EVENTS_PER_INSTANT_MAX: u64 = 100_000;
 
 /// The time of a world, and its future events.
 #[derive(Debug, Default)]
-pub(super) struct EventQueue {
+pub(crate) struct EventQueue {
     now: Instant,
     events: Schedule<ScheduledEvent>,
     /// Number of events taken at the current instant.
@@ -46,21 +54,21 @@ pub(super) struct EventQueue {
 }
 
 impl EventQueue {
-    pub(super) fn now(&self) -> Instant {
+    pub(crate) fn now(&self) -> Instant {
         self.now
     }
 
     /// Schedules an event for the time `at`, or for now if that time has passed.
-    pub(super) fn schedule(&mut self, at: Instant, event: ScheduledEvent) {
+    pub(crate) fn schedule(&mut self, at: Instant, event: ScheduledEvent) {
         self.events.push(at.max(self.now), event);
     }
 
-    pub(super) fn schedule_after(&mut self, wait: Duration, event: ScheduledEvent) {
+    pub(crate) fn schedule_after(&mut self, wait: Duration, event: ScheduledEvent) {
         self.events.push(self.now + wait, event);
     }
 
     /// Schedules the event that the timer of `party` has asked for, if any.
-    pub(super) fn schedule_wake_up(&mut self, party: Party, wake_up: Option<WakeUp>) {
+    pub(crate) fn schedule_wake_up(&mut self, party: Party, wake_up: Option<WakeUp>) {
         if let Some(WakeUp { at, number }) = wake_up {
             self.schedule(at, ScheduledEvent::WakeUp { party, number });
         }
@@ -70,7 +78,7 @@ impl EventQueue {
     ///
     /// # Panics
     /// If the time has not advanced for [`EVENTS_PER_INSTANT_MAX`] events.
-    pub(super) fn advance(&mut self, end: Instant) -> Option<ScheduledEvent> {
+    pub(crate) fn advance(&mut self, end: Instant) -> Option<ScheduledEvent> {
         let Some((at, event)) = self.events.pop_until(end) else {
             self.now = end;
             return None;
@@ -82,13 +90,13 @@ impl EventQueue {
     }
 
     /// Makes the present work of all disks, snapshot stores and services end now.
-    pub(super) fn end_hangs(&mut self) {
+    pub(crate) fn end_hangs(&mut self) {
         use ScheduledEvent::{Applied, Stored};
         self.events.bring_forward(self.now, |event| matches!(event, Stored { .. } | Applied { .. }));
     }
 
     /// Returns when the last datagram or exit notice arrives that is on its way now.
-    pub(super) fn last_arrival(&self) -> Instant {
+    pub(crate) fn last_arrival(&self) -> Instant {
         use ScheduledEvent::{Arrive, Deliver, ProcessExit};
         let arrivals =
             self.events.iter().filter(|(_, event)| matches!(event, Arrive(_) | Deliver(_) | ProcessExit { .. }));

@@ -10,7 +10,7 @@ use super::clock::Clock;
 
 /// The clock of a process, with its alarm.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Timer {
+pub(crate) struct Timer {
     clock: Clock,
     /// Time at which the process wants to wake up, on its own clock.
     deadline: Instant,
@@ -28,39 +28,39 @@ impl Default for Timer {
 
 /// A wake-up event that the caller must add to the world's event queue.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct WakeUp {
-    pub(super) at: Instant,
-    pub(super) number: u64,
+pub(crate) struct WakeUp {
+    pub(crate) at: Instant,
+    pub(crate) number: u64,
 }
 
 impl Timer {
     /// Returns the time that the clock shows at the moment `now` of the world.
-    pub(super) fn local(&self, now: Instant) -> Instant {
+    pub(crate) fn local(&self, now: Instant) -> Instant {
         self.clock.local(now)
     }
 
     /// Installs the clock of a new process.
-    pub(super) fn start(&mut self, clock: Clock) {
+    pub(crate) fn start(&mut self, clock: Clock) {
         self.clock = clock;
     }
 
     /// Sets the time at which the process wants to wake up, on its own clock. Returns an event to
     /// schedule, if a new one is needed.
-    pub(super) fn set(&mut self, deadline: Instant, now: Instant) -> Option<WakeUp> {
+    pub(crate) fn set(&mut self, deadline: Instant, now: Instant) -> Option<WakeUp> {
         self.deadline = deadline;
         let at = self.clock.world(deadline).max(now);
         (at < self.wakes_at).then(|| self.wake_up(at))
     }
 
     /// Changes the clock, and adapts the alarm. Returns an event to schedule, if a new one is needed.
-    pub(super) fn change_clock(&mut self, now: Instant, change: impl FnOnce(&mut Clock, Instant)) -> Option<WakeUp> {
+    pub(crate) fn change_clock(&mut self, now: Instant, change: impl FnOnce(&mut Clock, Instant)) -> Option<WakeUp> {
         change(&mut self.clock, now);
         self.set(self.deadline, now)
     }
 
     /// Handles the wake-up event `number`. Returns whether the process wakes up now, and the next
     /// event to schedule if its deadline is later.
-    pub(super) fn fired(&mut self, number: u64, now: Instant) -> (bool, Option<WakeUp>) {
+    pub(crate) fn fired(&mut self, number: u64, now: Instant) -> (bool, Option<WakeUp>) {
         if number != self.number {
             return (false, None);
         }
@@ -73,7 +73,7 @@ impl Timer {
     }
 
     /// Clears the alarm, because the process has ended.
-    pub(super) fn clear(&mut self) {
+    pub(crate) fn clear(&mut self) {
         *self = Self { clock: self.clock, number: self.number + 1, ..Self::default() };
     }
 

@@ -1,0 +1,268 @@
+//! Everything that makes one client act: its application, and the events of the world.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use hovercraft_core::NodeId;
+use hovercraft_core::client::{
+    Completion, Endpoint, EndpointOutput, Event, Kind, Receivers, Recipient, SubmitError, Ticket,
+};
+use r2p2::Instant;
+use r2p2::server::Via;
+use rand::Rng;
+
+use super::host::ClientHost;
+use super::hosts::Clients;
+use crate::addresses::{GROUP, client_address, gateway_address};
+use crate::event::EventKind;
+use crate::flight::Party;
+use crate::recording::outcome_name;
+use crate::streams::stream;
+use crate::world::context::Context;
+use crate::world::datagram::Datagram;
+use crate::world::fabric::path::Fabric;
+use crate::world::fabric::seals::Thread;
+
+/// A handle that acts as the application of one client: it submits operations, and takes their
+/// results.
+pub struct ClientMut<'a> {
+    number: usize,
+    clients: &'a mut Clients,
+    fabric: &'a mut Fabric,
+    cx: &'a mut Context,
+}
+
+impl<'a> ClientMut<'a> {
+    pub(crate) fn new(number: usize, clients: &'a mut Clients, fabric: &'a mut Fabric, cx: &'a mut Context) -> Self {
+        Self { number, clients, fabric, cx }
+    }
+
+    // Operations.
+
+    /// Submits an operation.
+    pub fn submit(&mut self, kind: Kind, body: impl Into<Bytes>) -> Ticket {
+        self.try_submit(kind, body).expect("the client has not reached its limits")
+    }
+
+    /// Submits an operation of a client that may have reached its limits.
+    ///
+    /// # Errors
+    /// See [`SubmitError`].
+    pub fn try_submit(&mut self, kind: Kind, body: impl Into<Bytes>) -> Result<Ticket, SubmitError> {
+        let submitted = self.hand_in(Duration::ZERO, kind, body.into());
+        self.drive();
+        submitted
+    }
+
+    /// Submits several operations before the client sends anything, so that they may share one
+    /// request (a bundle).
+    pub fn submit_together(&mut self, operations: impl IntoIterator<Item = (Kind, Bytes)>) -> Vec<Ticket> {
+        let submit = |(kind, body)| self.hand_in(Duration::ZERO, kind, body);
+        let tickets: Result<_, _> = operations.into_iter().map(submit).collect();
+        self.drive();
+        tickets.expect("the client has not reached its limits")
+    }
+
+    /// Submits an operation whose caller has already waited for the time `waited`, which counts
+    /// towards its deadline. The client sends nothing before it is [driven](Self::drive).
+    ///
+    /// # Errors
+    /// See [`SubmitError`].
+    pub fn hand_in(&mut self, waited: Duration, kind: Kind, body: Bytes) -> Result<Ticket, SubmitError> {
+        let client = self.number;
+        let now = self.cx.now();
+        let local = self.local_now();
+        let since = local - waited;
+        let host = self.clients.host_mut(client);
+        let ticket = host.endpoint_mut().submit_since(local, since, kind, body.clone())?;
+
+        if self.cx.config.checks {
+            host.own_fate().submitted(ticket, kind, body.clone(), since + self.cx.config.client.give_up);
+        }
+        if let Some(recording) = self.cx.observer.recording() {
+            recording.invoked(now, client, ticket, kind, body);
+        }
+        self.cx.record(EventKind::Invoked { client, ticket });
+        Ok(ticket)
+    }
+
+    /// Makes the client give up an operation.
+    pub fn cancel(&mut self, ticket: Ticket) {
+        self.call(|endpoint, now| _ = endpoint.cancel(now, ticket));
+    }
+
+    /// Makes the client end its session.
+    pub fn close(&mut self) {
+        self.call(Endpoint::close);
+    }
+
+    /// Lets the client end its session, such that the service learns that it has expired.
+    pub fn abandon(&mut self) {
+        self.call(Endpoint::abandon);
+    }
+
+    // Results.
+
+    /// Takes the completions since the last call, with their times.
+    pub fn take_completions(&mut self) -> Vec<(Instant, Completion)> {
+        self.clients.take_completions(self.number)
+    }
+
+    /// Returns the index that the service has seen for a completed operation within its bundle (a
+    /// log entry with several operations). `None` if the entry that the reply names is no bundle
+    /// with that operation.
+    pub(crate) fn number_in_bundle(&mut self, completion: &Completion) -> Option<u64> {
+        let name = self.host().own_fate().name(completion.ticket)?;
+        self.cx.checkers[0].numbers().within(completion.entry_index?, name)
+    }
+
+    /// Takes the messages and other events of the service since the last call, with their times.
+    pub fn take_events(&mut self) -> Vec<(Instant, Event)> {
+        self.take_events_with_sessions().into_iter().map(|(at, _, event)| (at, event)).collect()
+    }
+
+    /// Does the same as [`take_events`](Self::take_events), and adds the session that was open at
+    /// each time.
+    pub(crate) fn take_events_with_sessions(&mut self) -> Vec<(Instant, Option<u64>, Event)> {
+        self.host().take_events()
+    }
+
+    /// Sets whether the application ignores the service's events. Ignored messages are not
+    /// acknowledged.
+    pub fn ignore_events(&mut self, ignores: bool) {
+        self.host().ignore_events(ignores);
+        self.drive();
+    }
+
+    /// Sets whether the application takes its events only when a new session has opened.
+    pub(crate) fn set_slow(&mut self, is_slow: bool) {
+        self.host().set_slow(is_slow);
+        self.drive();
+    }
+
+    // The host of an operator.
+
+    /// Starts the process for an operator's command. Returns the host's previous endpoint.
+    pub(crate) fn begin_command(&mut self, name: &'static str, node: Option<u16>) -> Endpoint {
+        self.cx.tally.count("operator_commands");
+        self.cx.record(EventKind::Command { client: self.number, name, node });
+        self.fabric.start_protectors(Party::Client(self.number), None, self.cx.date());
+        self.end_command()
+    }
+
+    /// Ends the process of an operator's command, and returns its endpoint. The host gets a new
+    /// endpoint, which sends nothing by itself.
+    pub(crate) fn end_command(&mut self) -> Endpoint {
+        // No process is left to read them.
+        self.take_completions();
+
+        let nodes = (1..).zip(self.fabric.routes()).map(|(id, addresses)| (NodeId(id), addresses.requests)).collect();
+        let seed = stream(self.cx.config.seed, "command", self.cx.tally.counted("operator_commands")).random();
+        self.clients.host_mut(self.number).replace_process(nodes, seed, &self.cx.config)
+    }
+
+    // Input and output.
+
+    /// Calls the endpoint with the time of its clock, and executes its outputs.
+    pub(crate) fn call(&mut self, call: impl FnOnce(&mut Endpoint, Instant)) {
+        let local = self.local_now();
+        call(self.host().endpoint_mut(), local);
+        self.drive();
+    }
+
+    /// Handles a datagram that reaches the client.
+    pub(crate) fn receive(&mut self, datagram: Datagram) {
+        let Some(Datagram { from, packet, .. }) = self.fabric.open(datagram, self.cx.date(), self.cx) else { return };
+        let local = self.local_now();
+        let host = self.clients.host_mut(self.number);
+        if self.cx.config.checks {
+            self.cx.judge(host.receive_checked(local, from, &packet));
+        } else {
+            host.endpoint_mut().handle_datagram(local, from, &packet);
+        }
+        self.drive();
+    }
+
+    /// Executes all outputs of the client, and schedules its next timeout.
+    pub fn drive(&mut self) {
+        let number = self.number;
+        let me = Party::Client(number);
+        let now = self.cx.now();
+        let local = self.local_now();
+        let date = self.cx.date();
+        let key_due = match self.fabric.seals_mut() {
+            Some(seals) => seals.follow_key(number, self.clients.host_mut(number).endpoint_mut(), local, date),
+            None => Instant::FAR_FUTURE,
+        };
+
+        loop {
+            let host = self.clients.host_mut(number);
+            let output = host.poll_output(now, local);
+            if host.has_event_of(now) {
+                self.cx.exchanges.end();
+            }
+            match output {
+                EndpointOutput::Transmit { to, packet } => self.send(local, to, packet),
+                EndpointOutput::Done(completion) => self.complete(completion),
+                EndpointOutput::Timeout(at, _) => {
+                    if self.cx.config.checks {
+                        self.cx.judge(host.check(local, at));
+                    }
+                    self.fabric.flush(me, Thread::Network, date, self.cx);
+                    self.cx.set_alarm(me, host.timer_mut(), at.min(key_due));
+                    return;
+                }
+            }
+        }
+    }
+
+    /// Checks and sends a packet of the client, whose clock shows `local`.
+    fn send(&mut self, local: Instant, to: Recipient, packet: Bytes) {
+        let address = client_address(self.number);
+        let host = self.clients.host_mut(self.number);
+        // Behind a router no client has a session, and each node has its own checkers.
+        self.cx.checkers[0].client_sends(address, &packet);
+        if self.cx.config.checks {
+            self.cx.judge(host.check_packet(local, &packet));
+        }
+
+        let from = (Party::Client(self.number), address);
+        match (to, host.endpoint().group()) {
+            (Recipient::Address(to), _) => self.fabric.transmit(from, to, Via::Unicast, packet, self.cx),
+            (Recipient::Group, Receivers::Unicast(members)) => {
+                for &to in members {
+                    // The client treats a gateway as a single server.
+                    let via = if to == gateway_address() { Via::Unicast } else { Via::Group };
+                    self.fabric.transmit(from, to, via, packet.clone(), self.cx);
+                }
+            }
+            (Recipient::Group, _) => self.fabric.multicast(from, GROUP, packet, self.cx),
+        }
+    }
+
+    /// Keeps a completion for the application. It is checked and recorded, unless it belongs to an
+    /// operator's command.
+    fn complete(&mut self, completion: Completion) {
+        let client = self.number;
+        let now = self.cx.now();
+        if !self.clients.is_operator(client) {
+            self.cx.judge(self.clients.host_mut(client).check_completion(&completion));
+            if let Some(recording) = self.cx.observer.recording() {
+                recording.ended(now, client, &completion);
+            }
+            let outcome = outcome_name(&completion.outcome);
+            self.cx.record(EventKind::Ended { client, ticket: completion.ticket, outcome });
+            self.cx.observer.failovers_mut().answered(now, completion.entry_index);
+            self.cx.exchanges.end();
+        }
+        self.clients.complete(client, now, completion);
+    }
+
+    fn host(&mut self) -> &mut ClientHost {
+        self.clients.host_mut(self.number)
+    }
+
+    fn local_now(&self) -> Instant {
+        self.clients.host(self.number).timer().local(self.cx.now())
+    }
+}

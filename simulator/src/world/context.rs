@@ -1,0 +1,116 @@
+//! The parts of a world that every process needs when it acts.
+
+use std::time::Duration;
+
+use hovercraft_core::UnixTime;
+use r2p2::{Address, Instant};
+use r2p2_seal::WallTime;
+
+use super::config::WorldConfig;
+use super::lineage::Lineage;
+use super::program::Program;
+use super::record::observer::Observer;
+use super::record::tally::Tally;
+use super::time::clock::{true_time_of_day, wall_time};
+use super::time::event_queue::EventQueue;
+use super::time::timer::Timer;
+use crate::addresses;
+use crate::checkers::exchanges::Exchanges;
+use crate::checkers::{self, Checkers};
+use crate::event::EventKind;
+use crate::flight::Party;
+
+/// The configuration, the time, the checkers and the record of a run.
+///
+/// The fields are visible so that a caller can borrow several of them at once.
+pub(crate) struct Context {
+    pub(super) config: WorldConfig,
+    pub(super) programs: Vec<Program>,
+    pub(super) event_queue: EventQueue,
+    /// Time that has passed in [leaps](super::ClocksMut::leap).
+    pub(super) leaped: Duration,
+    /// Checkers of each group. Behind a router, each node is a group of its own.
+    pub(super) checkers: Vec<Checkers>,
+    pub(super) exchanges: Exchanges,
+    pub(super) lineage: Lineage,
+    pub(super) observer: Observer,
+    pub(super) tally: Tally,
+}
+
+impl Context {
+    pub(super) fn new(config: WorldConfig, programs: Vec<Program>) -> Self {
+        let groups = if config.router.is_some() { config.nodes } else { 1 };
+        let mut cx = Self {
+            event_queue: EventQueue::default(),
+            leaped: Duration::ZERO,
+            checkers: Vec::new(),
+            exchanges: Exchanges::new(config.packets_max()),
+            lineage: Lineage::new(),
+            observer: Observer::new(&config),
+            tally: Tally::new(),
+            config,
+            programs,
+        };
+        cx.checkers = (0..groups).map(|_| cx.new_checkers()).collect();
+        cx
+    }
+
+    pub(super) fn now(&self) -> Instant {
+        self.event_queue.now()
+    }
+
+    pub(super) fn true_time_of_day(&self) -> UnixTime {
+        true_time_of_day(self.now() + self.leaped)
+    }
+
+    /// Returns the time of day on all machines except those of nodes, whose clocks may be wrong.
+    pub(super) fn date(&self) -> WallTime {
+        wall_time(self.true_time_of_day())
+    }
+
+    /// Schedules the next wake-up of a party, at a time on its own clock.
+    pub(super) fn set_alarm(&mut self, party: Party, timer: &mut Timer, deadline: Instant) {
+        let wake_up = timer.set(deadline, self.now());
+        self.event_queue.schedule_wake_up(party, wake_up);
+    }
+
+    /// Returns the party at an address.
+    pub(super) fn party(&self, address: Address) -> Party {
+        addresses::party(address, self.config.hosts(), self.config.clients)
+    }
+
+    pub(super) fn nodes_and_clients(&self) -> impl Iterator<Item = Party> + use<> {
+        (1..=self.config.hosts()).map(Party::Node).chain((0..self.config.clients).map(Party::Client))
+    }
+
+    /// Returns checkers for a new group.
+    pub(super) fn new_checkers(&self) -> Checkers {
+        let classifiers =
+            self.programs.iter().map(|program| (program.versions().version(), program.classifier())).collect();
+        Checkers::new(&self.config.node, &self.config.first_identity(1).membership, classifiers)
+            .switched(self.config.checks)
+            // Either all programs of a world record their calls, or none does.
+            .with_probe(self.programs[0].probe())
+    }
+
+    /// Returns the checkers of the group of node `id`.
+    pub(super) fn checkers_of(&mut self, id: u16) -> &mut Checkers {
+        &mut self.checkers[self.config.group_of(id)]
+    }
+
+    /// Records the result of a checker now; see [`Observer::judge`].
+    #[inline]
+    pub(super) fn judge(&mut self, found: checkers::Result) {
+        self.observer.judge(self.now(), found);
+    }
+
+    /// Records an event now.
+    pub(super) fn record(&mut self, what: EventKind) {
+        self.observer.record(self.now(), what);
+    }
+
+    /// Records an event now, together with details for the recording.
+    pub(super) fn record_with(&mut self, what: EventKind, detail: impl FnOnce() -> String) {
+        self.observer.record_with(self.now(), what, detail);
+    }
+}

@@ -1,0 +1,11 @@
+//! Everything between two processes: encryption, NATs, the network with its faults, and attackers.
+
+mod eavesdropper;
+pub(super) mod handle;
+mod imposter;
+pub(super) mod nat;
+mod outside;
+pub(super) mod path;
+pub(super) mod seals;
+pub(super) mod traffic;
+pub(super) mod transit;

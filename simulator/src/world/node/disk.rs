@@ -1,0 +1,125 @@
+//! What faults and operators do to the disk of a node.
+
+use hovercraft_core::Membership;
+use hovercraft_core::snapshot::Opened;
+use hovercraft_core::start::{Identity, Write};
+
+use super::hosts::Nodes;
+use crate::addresses::{addresses, member};
+use crate::event::{DiskFault, EventKind};
+use crate::world::context::Context;
+use crate::world::storage::drive::{DataCopy, Restoration, StoreDamage};
+
+/// A handle that breaks, replaces or restores the disk of one node.
+///
+/// It tells the checkers what the node may have forgotten. Faults that they need not know of are
+/// methods of the [`Volume`](crate::world::Volume).
+pub struct DiskMut<'a> {
+    id: u16,
+    nodes: &'a mut Nodes,
+    cx: &'a mut Context,
+}
+
+/// The volume of a node while it is [not mounted](DiskMut::unmount).
+#[derive(Debug)]
+pub struct Unmounted {
+    identity: Identity,
+    data: DataCopy,
+}
+
+impl<'a> DiskMut<'a> {
+    pub(crate) fn new(id: u16, nodes: &'a mut Nodes, cx: &'a mut Context) -> Self {
+        Self { id, nodes, cx }
+    }
+
+    /// Sets a fault of the disk, or repairs the disk. The disk keeps its data.
+    pub fn set_fault(&mut self, fault: Option<DiskFault>) {
+        if self.nodes[self.id].volume_mut().set_fault(fault) {
+            self.cx.observer.faults_mut().disks += u64::from(fault.is_some());
+            self.cx.record(EventKind::Disk(self.id, fault));
+        }
+    }
+
+    /// Replaces the disk of a node that does not run with an empty one.
+    pub fn replace(&mut self) {
+        let host = &mut self.nodes[self.id];
+        host.replace_disk(&self.cx.config);
+        if let Some(me) = host.member() {
+            self.cx.checkers[0].started(me, false);
+            self.cx.checkers[0].identities().set_stale_store(me, false);
+        }
+    }
+
+    /// Damages the store of a node that does not run, so that its term and vote are lost.
+    ///
+    /// # Panics
+    /// If the node runs, or has no disk.
+    pub fn break_store(&mut self, damage: StoreDamage) {
+        self.cx.tally.count("stores_broken");
+        self.nodes[self.id].volume_mut().break_store(damage);
+    }
+
+    /// Replaces the data of a node that does not run by a copy. If the copy is old, the node has
+    /// forgotten its later votes and acknowledged entries.
+    ///
+    /// # Panics
+    /// If the node runs, or has no disk.
+    pub fn put_back(&mut self, copy: DataCopy) {
+        let host = &mut self.nodes[self.id];
+        host.put_back(copy);
+        if let Some(me) = host.member() {
+            self.cx.checkers[0].identities().set_stale_store(me, false);
+        }
+        self.cx.observer.faults_mut().rollbacks += 1;
+    }
+
+    /// Kills a durable node and takes its volume away, as if the machine booted without it.
+    ///
+    /// # Panics
+    /// If the node has no stored data.
+    pub fn unmount(&mut self) -> Unmounted {
+        self.nodes.kill(self.id, self.cx);
+
+        let host = &self.nodes[self.id];
+        let identity = host.stored_identity().expect("the node has data").clone();
+        let volume = Unmounted { identity, data: host.volume().copy() };
+        self.replace();
+        volume
+    }
+
+    /// Kills the node and mounts its earlier volume, which hides the data that it has stored since.
+    pub fn mount(&mut self, volume: Unmounted) {
+        self.nodes.kill(self.id, self.cx);
+        self.cx.tally.count("volumes_returned");
+
+        let host = &mut self.nodes[self.id];
+        host.write(Write::Store(volume.identity), &self.cx.config);
+        host.put_back(volume.data);
+    }
+
+    /// Kills the node, and gives its host an empty data directory for the present cluster.
+    pub fn discard_data(&mut self) {
+        self.nodes.kill(self.id, self.cx);
+        self.nodes[self.id].replace_disk(&self.cx.config);
+        self.cx.config.left_behind.remove(&self.id);
+    }
+
+    /// Runs `cluster restore` on a host where no node runs, for a new cluster of the nodes `all`.
+    /// With `may_crash`, the command dies after a random number of file changes.
+    pub fn restore(&mut self, all: &[u16], backup: Opened, may_crash: bool) -> Restoration {
+        let host = &mut self.nodes[self.id];
+        let first = Membership::of_voters(all.iter().map(|id| (member(*id), addresses(*id))));
+        let restoration = host.volume_mut().restore(backup, &first, may_crash);
+
+        match restoration.clone() {
+            Restoration::Complete(identity) => {
+                self.cx.record(EventKind::Start(self.id, "is restored from a backup"));
+                self.cx.checkers[0].restored_with(&identity.membership);
+                host.write(Write::Store(identity), &self.cx.config);
+            }
+            Restoration::Incomplete => self.cx.tally.count("restores_crashed"),
+            Restoration::Refused | Restoration::Broken(_) => {}
+        }
+        restoration
+    }
+}

@@ -1,0 +1,165 @@
+//! Execution of the actions of a process that has yet to decide its member identity.
+
+use std::time::Duration;
+
+use hovercraft_core::start::{Identity, Refusal, Socket, Startup, Write};
+use hovercraft_core::{ClusterId, NodeId};
+use r2p2::Address;
+use r2p2::server::Via;
+
+use super::disk::DiskMut;
+use super::hosts::Nodes;
+use super::starter::{Action, Crashed, Decision, Launch};
+use crate::addresses::START_PORT;
+use crate::event::EventKind;
+use crate::flight::Party;
+use crate::world::context::Context;
+use crate::world::datagram::Datagram;
+use crate::world::fabric::path::Fabric;
+use crate::world::fabric::seals::Thread;
+use crate::world::time::event_queue::ScheduledEvent;
+
+/// Maximum delay before the simulated supervisor retries a start that has failed.
+const RESTART_WITHIN: Duration = Duration::from_millis(10);
+
+/// Drives the startup on one host, and retries it after a failure.
+///
+/// Each step returns the [`Startup`] once the process has decided. The caller then runs the node.
+pub(super) struct Launcher<'a> {
+    id: u16,
+    nodes: &'a mut Nodes,
+    fabric: &'a mut Fabric,
+    cx: &'a mut Context,
+}
+
+impl<'a> Launcher<'a> {
+    pub(super) fn new(id: u16, nodes: &'a mut Nodes, fabric: &'a mut Fabric, cx: &'a mut Context) -> Self {
+        Self { id, nodes, fabric, cx }
+    }
+
+    /// Creates a process on a host where no node runs.
+    pub(super) fn launch(&mut self, launch: Launch) -> Option<Startup> {
+        let now = self.cx.now();
+        let launch = Launch { join: launch.join || self.id > self.cx.config.nodes, ..launch };
+        let host = &mut self.nodes[self.id];
+        host.launch(now, launch, self.fabric.routes(), &self.cx.config, &self.cx.programs);
+        self.fabric.start_protectors(Party::Node(self.id), None, host.date(now));
+        if !launch.is_prompt {
+            self.cx.record(EventKind::Start(self.id, "is launched"));
+        }
+
+        self.drive()
+    }
+
+    /// Hands a datagram to the process, if there is one. `socket` is `None` for the client socket
+    /// with which the process queries the members.
+    pub(super) fn receive(&mut self, socket: Option<Socket>, datagram: Datagram) -> Option<Startup> {
+        let now = self.cx.now();
+        let host = &mut self.nodes[self.id];
+        self.fabric.record_delivery(&datagram, host.is_starting(), self.cx);
+
+        let date = host.date(now);
+        let starter = host.starter_mut()?;
+        let datagram = self.fabric.open(datagram, date, self.cx)?;
+        starter.receive(now, socket, datagram.from, datagram.packet);
+        self.drive()
+    }
+
+    /// Executes all actions of the process, if there is one.
+    pub(super) fn drive(&mut self) -> Option<Startup> {
+        let id = self.id;
+        let me = Party::Node(id);
+        let now = self.cx.now();
+        let addresses = self.nodes[id].addresses();
+        self.nodes[id].starter_mut()?.set_addresses(addresses);
+
+        loop {
+            match self.nodes[id].starter_mut()?.poll(now) {
+                Action::Send(socket, to, packet) => {
+                    let from = match socket {
+                        Some(Socket::Requests) => addresses.requests,
+                        Some(Socket::Peers) => addresses.peers,
+                        None => Address::new(addresses.requests.ip(), START_PORT),
+                    };
+                    self.fabric.transmit((me, from), to, Via::Unicast, packet, self.cx);
+                    self.fabric.flush(me, Thread::Network, self.nodes[id].date(now), self.cx);
+                }
+                Action::Write(write) => self.write(write),
+                Action::Wait(None) => return None,
+                Action::Wait(Some(at)) => {
+                    self.cx.event_queue.schedule(at, ScheduledEvent::Start { id });
+                    return None;
+                }
+                Action::End(decision) => return self.end(decision),
+            }
+        }
+    }
+
+    /// Applies a write of the process to the storage of its host.
+    fn write(&mut self, write: Write) {
+        match &write {
+            Write::SetAside(_) => self.cx.tally.count("stale_stores_set_aside"),
+            Write::Store(identity) if identity.membership.epoch == 1 => {
+                match self.cx.lineage.found(NodeId(self.id), identity.cluster) {
+                    Ok(Some(old)) => self.replace_cluster(old, identity),
+                    Ok(None) => {}
+                    Err(violation) => self.cx.judge(Err(violation)),
+                }
+            }
+            Write::Store(identity) if !self.cx.lineage.has_ended(identity.cluster) => {
+                let found = self.cx.checkers_of(self.id).stores_identity(identity);
+                self.cx.judge(found);
+            }
+            _ => {}
+        }
+        self.nodes[self.id].write(write, &self.cx.config);
+    }
+
+    /// Switches the world to a newly founded, empty cluster, and discards the data of the `old`
+    /// one. `first` is the identity of its first member.
+    fn replace_cluster(&mut self, old: ClusterId, first: &Identity) {
+        self.cx.tally.count("clusters_founded");
+        self.cx.record(EventKind::Start(first.member.node().0, "begins a cluster"));
+
+        // The old cluster may have added a process before its end, and that has learnt it only now.
+        for id in 1..=self.cx.config.hosts() {
+            if self.nodes[id].stored_identity().is_some() {
+                DiskMut::new(id, self.nodes, self.cx).discard_data();
+            }
+        }
+
+        let new = self.cx.new_checkers();
+        self.cx.checkers[0].restore(new, old, 0);
+        self.cx.checkers[0].restored_with(&first.membership);
+    }
+
+    /// Ends the startup, and retries it unless it has succeeded.
+    fn end(&mut self, decision: Decision) -> Option<Startup> {
+        let host = &mut self.nodes[self.id];
+        let starter = host.take_starter()?;
+        let what = match decision {
+            // A world has one cluster at a time. A real node would wait until its operator empties it.
+            Ok(startup) if !startup.is_stored && self.cx.lineage.has_ended(startup.identity.cluster) => {
+                host.replace_disk(&self.cx.config);
+                "has joined a cluster that has ended"
+            }
+            Ok(startup) => return Some(startup),
+            Err(Refusal::Host(Crashed)) => {
+                self.cx.tally.count("launches_crashed");
+                if !self.cx.config.node.durable {
+                    host.replace_disk(&self.cx.config);
+                }
+                "dies during its start"
+            }
+            Err(Refusal::Incompatible(_)) => {
+                host.note_refused_program();
+                self.cx.tally.count("programs_refused");
+                "may not start with its program"
+            }
+            Err(Refusal::Unreadable | Refusal::Alone { .. } | Refusal::Stopped) => "may not start",
+        };
+
+        self.cx.record(EventKind::Start(self.id, what));
+        self.launch(Launch { delay_max: RESTART_WITHIN, ..starter.launch() })
+    }
+}

@@ -1,0 +1,140 @@
+//! The process of an aggregator.
+
+use hovercraft_multicast::aggregator::Aggregator;
+use hovercraft_multicast::{Output, Role as _, To};
+use r2p2::server::Via;
+use rand::Rng;
+
+use super::host::RoleHost;
+use crate::addresses::{PEER_GROUP, aggregator_address};
+use crate::checkers::self_check;
+use crate::event::EventKind;
+use crate::flight::Party;
+use crate::streams::stream;
+use crate::world::context::Context;
+use crate::world::datagram::Datagram;
+use crate::world::fabric::path::Fabric;
+use crate::world::fabric::seals::Thread;
+use crate::world::record::tally;
+use crate::world::time::clock::Clock;
+
+/// A handle that starts, kills or pauses the aggregator on one host.
+pub struct AggregatorMut<'a> {
+    number: u16,
+    host: &'a mut RoleHost<Aggregator>,
+    fabric: &'a mut Fabric,
+    cx: &'a mut Context,
+}
+
+impl<'a> AggregatorMut<'a> {
+    pub(crate) fn new(
+        number: u16,
+        host: &'a mut RoleHost<Aggregator>,
+        fabric: &'a mut Fabric,
+        cx: &'a mut Context,
+    ) -> Self {
+        Self { number, host, fabric, cx }
+    }
+
+    /// Starts the aggregator if it does not run. The new process has no state.
+    pub fn start(&mut self) {
+        if self.host.core().is_some() {
+            return;
+        }
+
+        let config = &self.cx.config;
+        let mut rng = stream(config.seed, "aggregator", u64::from(self.number) << 32 | self.host.starts());
+        let core = Aggregator::new(config.aggregator(rng.random()));
+        self.host.start(core, Clock::start(self.cx.now(), config.clocks, &mut rng));
+
+        self.cx.checkers[0].aggregator_started(self.number);
+        self.fabric.start_protectors(Party::Aggregator(self.number), None, self.cx.date());
+        self.cx.record(EventKind::Aggregator(self.number, "starts"));
+    }
+
+    /// Kills the aggregator: its state is lost.
+    pub fn kill(&mut self) {
+        let Some(core) = self.host.kill() else { return };
+        tally::add_aggregator(self.cx.tally.totals_mut(), core.totals());
+        self.cx.record(EventKind::Aggregator(self.number, "is killed"));
+    }
+
+    /// Pauses the aggregator. A limited number of datagrams waits for it.
+    pub fn pause(&mut self) {
+        if self.host.pause() {
+            self.cx.observer.faults_mut().pauses += 1;
+            self.cx.record(EventKind::Aggregator(self.number, "is paused"));
+        }
+    }
+
+    /// Resumes a paused aggregator, which then processes the waiting datagrams.
+    pub fn resume(&mut self) {
+        let Some(waiting) = self.host.resume() else { return };
+        self.cx.record(EventKind::Aggregator(self.number, "resumes"));
+        waiting.into_iter().for_each(|datagram| self.read(datagram));
+        self.wake();
+    }
+
+    /// Handles a datagram that reaches the host.
+    pub(crate) fn receive(&mut self, datagram: Datagram) {
+        if let Some(datagram) = self.host.receive(datagram) {
+            self.read(datagram);
+            self.drive();
+        }
+    }
+
+    /// Handles the aggregator's timeout.
+    pub(crate) fn wake(&mut self) {
+        let local = self.host.timer().local(self.cx.now());
+        let Some(core) = self.host.active() else { return };
+        core.handle_timeout(local);
+        self.drive();
+    }
+
+    /// Hands a datagram to the core. Its outputs are executed later, by [`drive`](Self::drive).
+    fn read(&mut self, datagram: Datagram) {
+        let Some(Datagram { from, packet, .. }) = self.fabric.open(datagram, self.cx.date(), self.cx) else { return };
+        let local = self.host.timer().local(self.cx.now());
+        let Some(core) = self.host.active() else { return };
+
+        if let Some(imposter) = self.fabric.imposter_mut() {
+            self.cx.judge(imposter.deceive_aggregator(local, self.number, core, from, &packet));
+        }
+        // Addresses outside the world are no members, so their messages acknowledge nothing.
+        if self.cx.party(from) != Party::Raw {
+            self.cx.checkers[0].aggregator_received(self.number, &packet);
+        }
+        core.handle_packet(local, from, &packet);
+    }
+
+    /// Executes all outputs of the core, and schedules its next timeout.
+    fn drive(&mut self) {
+        let me = Party::Aggregator(self.number);
+        let from = (me, aggregator_address());
+        let local = self.host.timer().local(self.cx.now());
+        let Some(core) = self.host.active() else { return };
+
+        let timeout = loop {
+            match core.poll_output(local) {
+                Output::Send { to, packet } => {
+                    let found = self.cx.checkers[0].aggregator_sent(self.number, &packet);
+                    self.cx.judge(found);
+                    if matches!(to, To::One(PEER_GROUP)) {
+                        self.fabric.multicast(from, PEER_GROUP, packet, self.cx);
+                    } else {
+                        for &to in to.addresses() {
+                            self.fabric.transmit(from, to, Via::Unicast, packet.clone(), self.cx);
+                        }
+                    }
+                }
+                Output::SendAs { .. } => unreachable!("an aggregator sends only from its own address"),
+                Output::Timeout(at) => break at,
+            }
+        };
+
+        // The state of an aggregator is small enough for a check at each step.
+        self.cx.judge(self_check::judge(me, || core.check()));
+        self.fabric.flush(me, Thread::Network, self.cx.date(), self.cx);
+        self.cx.set_alarm(me, self.host.timer_mut(), timeout);
+    }
+}

@@ -1,0 +1,6 @@
+//! The network roles: aggregators, and the gateway or router.
+
+pub(super) mod aggregator;
+pub(super) mod forwarder;
+pub(super) mod gateway;
+pub(super) mod host;
