@@ -10,9 +10,10 @@ use hovercraft_core::service::{Fit, Machine, Versions};
 use r2p2::client::Kind;
 use rand::rngs::SmallRng;
 
-use super::age::Age;
-use super::executed::{Action, Call, CallResult, Done, Executed, Replica};
+use super::executed::{Executed, Replica};
+use super::age::{Age};
 use super::operation::Operation;
+use crate::probe::{Action, Call, CallResult, Done};
 use crate::swarm::options::{Options, Schemas};
 use crate::swarm::verdict::Verdict;
 use crate::world::SERVICE_NAME;

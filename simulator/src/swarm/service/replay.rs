@@ -12,11 +12,12 @@ use r2p2::Instant;
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-use super::age::Age;
-use super::executed::{Action, Call, Done, Executed, Finding, Place, Replica, State};
+use super::executed::{Executed, Finding, Place, Replica, State};
+use super::age::{Age};
 use super::observed::{migrate, restore, snapshot_of, state_of};
 use super::plan::Plan;
 use crate::panics;
+use crate::probe::{Action, Call, Done};
 
 /// Probability that the replay replaces its copy of the service by one restored from a snapshot, at
 /// each recorded state.
