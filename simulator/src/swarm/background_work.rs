@@ -20,10 +20,11 @@ pub(super) fn finish(options: &Options, world: &mut World, workload: &mut Worklo
     let timer = world
         .applier(node)
         .and_then(|applier| applier.timers().next().filter(|at| *at <= applier.sessions().time() + TIMER_WAIT_MAX));
-    let open = world.clients().enumerate().filter_map(|(number, client)| Some((number, client.core().session()?)));
+    let open =
+        world.clients().iter().enumerate().filter_map(|(number, client)| Some((number, client.core().session()?)));
     let owed: Vec<_> = open.map(|(number, id)| (number, id, workload.sessions.sent(id))).collect();
     let (mut end, mut left) = (world.now(), usize::MAX);
-    while world.violation().is_none() {
+    while world.observer().violation().is_none() {
         // Nodes retransmit few messages at a time, so the bound is for the next one.
         let lacked = owed.iter().map(|&(_, id, count)| workload.sessions.lacks(id, count)).sum();
         if lacked < left {

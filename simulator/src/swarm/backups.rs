@@ -42,7 +42,7 @@ impl Backups {
     }
 
     fn start(&mut self, world: &mut World, from: Option<u16>) {
-        self.promised = if from.is_none() { world.acknowledged() } else { 0 };
+        self.promised = if from.is_none() { world.clients().acknowledged() } else { 0 };
         self.terminal.start(world, "backup", from, async move |operator| {
             let mut snapshot_store = MemorySnapshotStore::new();
             let copied = operator.backup(from.map(NodeId), &mut snapshot_store, UNLIMITED, |_, _| {}).await?;
@@ -69,7 +69,7 @@ impl Backups {
                 info.index, self.promised
             ),
             Some(Ok((Copied { info, from, .. }, mut snapshot_store))) => match snapshot_store.open(info.id) {
-                Ok(Some(backup)) => return drop(world.check_backup(from.0, backup)),
+                Ok(Some(backup)) => return drop(world.cluster_mut().check_backup(from.0, backup)),
                 other => format!("the backup of {from} cannot be opened: {other:?}"),
             },
             Some(Err(error)) if is_exempt(&error) => return self.start(world, None),

@@ -52,7 +52,7 @@ pub(super) fn come_to_rest(world: &mut World, is_impaired: bool) -> checkers::Re
         let meter = Meter::start(world);
         world.run_for(world.config().node.timing.tick * IDLE_TICKS);
         let found = meter.check(world, "an idle cluster", &[], is_impaired);
-        if found.is_ok() || world.now() >= end || world.violation().is_some() {
+        if found.is_ok() || world.now() >= end || world.observer().violation().is_some() {
             return found;
         }
     }
@@ -78,7 +78,7 @@ pub struct Meter {
 impl Meter {
     /// Begins to measure the traffic of a world.
     pub fn start(world: &World) -> Self {
-        let (sent, traffic) = (world.transit().sent(), world.transit().traffic().clone());
+        let (sent, traffic) = (world.network().sent(), world.network().traffic().clone());
         let (last, messages, probes) = (last_index(world), messages(world), probes(world).collect());
         Self { since: world.now(), sent, traffic, last, messages, probes, by_forward_ids: Vec::new() }
     }
@@ -91,7 +91,7 @@ impl Meter {
 
     /// Returns what all processes have sent since the start.
     pub(super) fn sent(&self, world: &World) -> Sent {
-        let now = world.transit().sent();
+        let now = world.network().sent();
         Sent { datagrams: now.datagrams - self.sent.datagrams, bytes: now.bytes - self.sent.bytes }
     }
 
@@ -134,7 +134,7 @@ impl Meter {
     /// Returns the number of datagrams of each kind since the start. A multicast counts once for
     /// each receiver.
     fn kinds(&self, world: &World) -> impl Iterator<Item = (&'static str, u64)> {
-        let kinds = world.transit().traffic().iter().zip(self.traffic.iter());
+        let kinds = world.network().traffic().iter().zip(self.traffic.iter());
         kinds.map(|((kind, now), (_, before))| (kind, now.sent - before.sent))
     }
 
@@ -179,7 +179,7 @@ fn messages(world: &World) -> u64 {
 
 /// Returns the number of probes that each client has sent.
 fn probes(world: &World) -> impl Iterator<Item = u64> {
-    world.clients().map(|client| client.counters().probes_sent)
+    world.clients().iter().map(|client| client.counters().probes_sent)
 }
 
 /// Returns how often a timer with the interval `every` can fire within `time`. Clocks are up to a
@@ -247,7 +247,7 @@ impl Prices {
         let (config, running) = (world.config(), world.running());
         let count = |is_counted: bool| f64::from(u8::from(is_counted));
         let lives = |member| running.iter().any(|id| world.host(*id).member() == Some(member));
-        let members = world.members().map(|members| members.members.keys().copied());
+        let members = world.nodes().members().map(|members| members.members.keys().copied());
         let (all, living) =
             members.map_or((running.len(), 0), |all| (all.len(), all.filter(|member| lives(*member)).count()));
         let (members, living, running) = (all as f64, living as f64, running.len() as f64);
@@ -256,7 +256,7 @@ impl Prices {
         let frontends = count(config.gateway.is_some() || config.router.is_some());
         // A client adds copies until each node has answered its probe, if it is remote or has lost
         // requests before. An idle client sends no probe, so its doubt outlasts the faults.
-        let has_doubt = probing > 0 || world.clients().any(|client| !client.core().unreached().is_empty());
+        let has_doubt = probing > 0 || world.clients().iter().any(|client| !client.core().unreached().is_empty());
         let has_copies = config.unicast || config.client.remote || has_doubt || is_impaired || living < members;
         let receivers = if config.router.is_some() { 0.0 } else { f64::from(config.hosts()) };
         Self {

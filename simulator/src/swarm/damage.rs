@@ -45,9 +45,9 @@ pub(super) fn flip_bit(world: &mut World, id: u16, rng: &mut SmallRng) -> Option
 pub(super) fn return_lost_data(world: &mut World, affected: &BTreeSet<u16>) {
     let waiting = |id: &u16| world.leader().is_none() && is_lost(world, *id, affected);
     for id in world.running().into_iter().filter(waiting).collect::<Vec<_>>() {
-        world.kill(id);
+        world.node_mut(id).kill();
         world.host_mut(id).volume_mut().return_lost_data();
-        world.start(id);
+        world.node_mut(id).start();
     }
 }
 

@@ -30,8 +30,8 @@ impl Supervisor {
         }
         self.restart_at = world.now() + RESTART_EVERY;
         for id in 1..=world.hosts() {
-            if has_exited(world, id) && !world.is_starting(id) {
-                world.count("restarts_for_space");
+            if has_exited(world, id) && !world.host(id).is_starting() {
+                world.tally_mut().count("restarts_for_space");
                 operator.restart(world, id);
             }
         }
@@ -43,7 +43,7 @@ pub(super) fn apply_remedy(world: &mut World, affected: &BTreeSet<u16>, are_clie
     for id in 1..=world.hosts() {
         let is_asking = world.host(id).volume().is_squeezed() && (has_exited(world, id) || reports_shortage(world, id));
         if is_asking && (are_clients_served || !is_progress_promised(world, affected)) {
-            world.count("disks_freed_by_operator");
+            world.tally_mut().count("disks_freed_by_operator");
             world.host_mut(id).volume_mut().free_space();
         }
     }
@@ -66,7 +66,8 @@ fn is_progress_promised(world: &World, affected: &BTreeSet<u16>) -> bool {
             && !reports_shortage(world, id)
     };
     let mut nodes = (1..=world.hosts()).filter_map(|id| world.node(id));
-    world.newest_membership().is_quorum(is_healthy) && nodes.all(|node| node.membership().is_quorum(is_healthy))
+    world.checkers().newest_membership().is_quorum(is_healthy)
+        && nodes.all(|node| node.membership().is_quorum(is_healthy))
 }
 
 fn has_intact_state(node: &Node) -> bool {

@@ -46,10 +46,10 @@ struct Heard {
 }
 
 impl Forger {
-    /// Observes all messages from now on, until [`World::heal`].
+    /// Observes all messages from now on, until [`heal`](crate::world::NetworkMut::heal).
     pub fn listen(&self, world: &mut World) {
         let heard = Rc::clone(&self.0);
-        world.lose_when(move |flight| {
+        world.network_mut().lose_when(move |flight| {
             let mut heard = heard.borrow_mut();
             match (flight.what, flight.from, flight.to) {
                 ("request", Party::Client(number), Party::Gateway) => {
@@ -109,10 +109,10 @@ impl Forger {
         }
         drop(heard);
         for (to, packet) in captured {
-            world.send_raw(aggregator_address(), to, packet);
+            world.network_mut().send_raw(aggregator_address(), to, packet);
         }
         for (to, packet) in forged {
-            world.send_raw(STRANGER, to, packet);
+            world.network_mut().send_raw(STRANGER, to, packet);
         }
     }
 }

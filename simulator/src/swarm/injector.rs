@@ -119,12 +119,12 @@ impl Injector {
             world.host_mut(slow).settings_mut().processing = Some(processing);
         }
         if let Some((distant, one_way)) = options.distant {
-            world.set_distance(Party::Node(distant), one_way);
+            world.network_mut().set_distance(Party::Node(distant), one_way);
         }
         (1..=world.hosts()).for_each(|id| world.host_mut(id).settings_mut().service_time = options.time_of_service());
         let mut injector =
             Self { operator: Operator::new(options), rollout: Rollout::new(options, world), ..Self::default() };
-        world.impersonate(options.imposters);
+        world.network_mut().impersonate(options.imposters);
         if options.forgeries {
             injector.forger.listen(world);
         }
@@ -188,7 +188,7 @@ impl Injector {
                 Some((_, FaultChange::Pause(id, node))) => {
                     if self.cuts.contains_key(&id) && world.node(node).is_some() && !self.paused.contains_key(&node) {
                         self.paused.insert(node, id);
-                        world.pause(node);
+                        world.node_mut(node).pause();
                     }
                 }
                 Some((_, FaultChange::FreeClients(id))) => {
@@ -252,25 +252,25 @@ impl Injector {
             FaultKind::Pause => {
                 let id = victim(world, rng).filter(|id| !self.paused.contains_key(id))?;
                 self.paused.insert(id, fault.id);
-                world.pause(id);
+                world.node_mut(id).pause();
             }
             FaultKind::Kill => {
                 let spared = |id: &u16| !options.changes_members() || self.operator.can_spare(world, *id);
                 let id = victim(world, rng).filter(spared)?;
                 self.operator.mark_dead(id);
-                world.kill(id);
+                world.node_mut(id).kill();
             }
             FaultKind::Break => {
                 let id = victim(world, rng)?;
                 for other in world.running().into_iter().filter(|other| *other != id) {
                     if rng.random_bool(0.7) {
-                        world.break_connection(other, id);
+                        world.node_mut(other).break_connection(id);
                     }
                 }
             }
             FaultKind::Jump => {
                 let party = clock_owner(options, world, rng)?;
-                world.jump_clock(party, up_to(options.jump_max, rng));
+                world.clocks_mut().jump(party, up_to(options.jump_max, rng));
             }
             FaultKind::Leap => leaps::inject(world, rng),
             FaultKind::LateCommand => {
@@ -286,13 +286,13 @@ impl Injector {
             }
             FaultKind::Stall => {
                 let party = clock_owner(options, world, rng)?;
-                world.set_clock_back(party, up_to(options.stall_max, rng));
+                world.clocks_mut().set_back(party, up_to(options.stall_max, rng));
             }
             FaultKind::Crash => {
                 let id = victim(world, rng)?;
                 self.down.insert(fault.id, vec![id]);
                 if rng.random_bool(0.3) {
-                    world.resign(id);
+                    world.node_mut(id).resign();
                 }
                 world.host_mut(id).crash_after(rng.random_range(0..OUTPUTS_MAX));
             }
@@ -309,7 +309,7 @@ impl Injector {
             FaultKind::Blackout => {
                 let all = world.running();
                 for id in &all {
-                    world.kill(*id);
+                    world.node_mut(*id).kill();
                     world.host_mut(*id).volume_mut().lose_power();
                 }
                 self.down.insert(fault.id, all);
@@ -319,7 +319,7 @@ impl Injector {
             FaultKind::SlowDisks => {
                 let latency = Duration::from_micros(rng.random_range(1_000..50_000));
                 if rng.random_bool(0.5) {
-                    world.set_disks(DiskConfig { latency, jitter: latency });
+                    world.cluster_mut().set_disks(DiskConfig { latency, jitter: latency });
                 } else {
                     // This disk hangs, or is only slower than the others.
                     let id = victim(world, rng)?;
@@ -343,7 +343,7 @@ impl Injector {
                 self.impaired.insert(fault.id, id);
                 world.host_mut(id).settings_mut().service_delay = fault.lasts / (1 << rng.random_range(0..8));
             }
-            FaultKind::SlowApplications => world.slow_applications(true),
+            FaultKind::SlowApplications => world.cluster_mut().slow_applications(true),
             FaultKind::SnapshotStoreFull => {
                 let id = victim(world, rng)?;
                 self.impaired.insert(fault.id, id);
@@ -386,19 +386,20 @@ impl Injector {
                     }
                 }
                 None => {
-                    let id = victim(world, rng).filter(|id| world.is_durable() && !self.paused.contains_key(id))?;
+                    let id =
+                        victim(world, rng).filter(|id| world.config().node.durable && !self.paused.contains_key(id))?;
                     self.operator.restart(world, id);
                     self.paused.insert(id, fault.id);
-                    world.pause(id);
-                    world.count("slow_starts");
+                    world.node_mut(id).pause();
+                    world.tally_mut().count("slow_starts");
                 }
             },
             FaultKind::Outage => {
                 self.cut(world, fault.id, between_all(world));
-                world.count("outages");
+                world.tally_mut().count("outages");
                 // Log time otherwise runs on until the leader resigns, and short sessions expire by
                 // then.
-                if let Some(leader) = world.leader().filter(|_| world.is_durable()) {
+                if let Some(leader) = world.leader().filter(|_| world.config().node.durable) {
                     self.operator.restart(world, leader);
                 }
             }
@@ -413,7 +414,7 @@ impl Injector {
                 }
                 self.cut(world, fault.id, pairs);
                 self.wants_burst = world.leader().is_some();
-                let compacts_early = world.is_durable() && options.log_entries_max() <= RETAINED_MAX;
+                let compacts_early = world.config().node.durable && options.log_entries_max() <= RETAINED_MAX;
                 if compacts_early && let Some(tail) = Tail::begin(world) {
                     self.schedule(world.now() + options.tick, FaultChange::ReplaceTail(fault.id, tail));
                 } else if fault.id.number % 2 == 1 {
@@ -429,7 +430,7 @@ impl Injector {
                 }
             }
             FaultKind::Forgery => self.forger.forge(world, options.keys, rng),
-            FaultKind::Replay => world.replay(rng),
+            FaultKind::Replay => world.network_mut().replay(rng),
             FaultKind::ProtectorClock => self.seals.jump(world, fault.id, rng)?,
             FaultKind::KeyReload => seal_faults::reload(world, rng)?,
             FaultKind::Move | FaultKind::NoMulticast | FaultKind::Nat => {
@@ -444,24 +445,26 @@ impl Injector {
                 let id = victim(world, rng)?;
                 self.stragglers.filter(world, fault.id, id, rng);
             }
-            FaultKind::GatewayCrash => world.kill_gateway(),
-            FaultKind::GatewayPause => world.pause_gateway(),
+            FaultKind::GatewayCrash => world.gateway_mut().kill(),
+            FaultKind::GatewayPause => world.gateway_mut().pause(),
             FaultKind::GatewayCut => self.cut(world, fault.id, gateway_pairs(world.hosts(), rng)),
             FaultKind::Join | FaultKind::Leave | FaultKind::Replace | FaultKind::Transfer | FaultKind::Rollback => {
                 self.operator.enqueue(fault);
             }
             FaultKind::Restart | FaultKind::PowerLoss => self.operator.enqueue(fault),
             FaultKind::Backup => self.backups.begin(world, rng),
-            FaultKind::AggCrash => (0..world.aggregators()).for_each(|number| world.kill_aggregator(number)),
+            FaultKind::AggCrash => {
+                (0..world.config().aggregators).for_each(|number| world.aggregator_mut(number).kill())
+            }
             FaultKind::AggPause => {
-                world.pause_aggregator(0);
+                world.aggregator_mut(0).pause();
                 if rng.random_bool(0.5) {
-                    world.start_aggregator(1);
+                    world.aggregator_mut(1).start();
                 }
             }
-            FaultKind::AggTwin => world.start_aggregator(1),
+            FaultKind::AggTwin => world.aggregator_mut(1).start(),
             FaultKind::AggCut => {
-                let number = rng.random_range(0..world.aggregators());
+                let number = rng.random_range(0..world.config().aggregators);
                 self.cut(world, fault.id, aggregator_pairs(number, world.hosts(), rng));
             }
         }
@@ -478,25 +481,25 @@ impl Injector {
         let freed: Vec<u16> = self.paused.iter().filter(|(_, by)| **by == id).map(|(node, _)| *node).collect();
         for node in freed {
             self.paused.remove(&node);
-            world.resume(node);
+            world.node_mut(node).resume();
         }
         match id.kind {
-            FaultKind::SlowApplications => world.slow_applications(false),
-            FaultKind::AggCrash => world.start_aggregator(0),
-            FaultKind::AggPause => world.resume_aggregator(0),
-            FaultKind::AggTwin => world.kill_aggregator(1),
-            FaultKind::GatewayCrash => world.start_gateway(),
-            FaultKind::GatewayPause => world.resume_gateway(),
+            FaultKind::SlowApplications => world.cluster_mut().slow_applications(false),
+            FaultKind::AggCrash => world.aggregator_mut(0).start(),
+            FaultKind::AggPause => world.aggregator_mut(0).resume(),
+            FaultKind::AggTwin => world.aggregator_mut(1).kill(),
+            FaultKind::GatewayCrash => world.gateway_mut().start(),
+            FaultKind::GatewayPause => world.gateway_mut().resume(),
             _ => {}
         }
         if let Some(node) = self.impaired.remove(&id) {
             repair(world, node);
         }
         if id.kind == FaultKind::SlowDisks {
-            world.set_disks(options.disk.unwrap_or_default());
+            world.cluster_mut().set_disks(options.disk.unwrap_or_default());
         }
         for node in self.down.remove(&id).unwrap_or_default() {
-            world.set_disk_fault(node, None);
+            world.disk_mut(node).set_fault(None);
             self.operator.restart(world, node);
         }
     }
@@ -504,32 +507,32 @@ impl Injector {
     /// Ends the temporary faults, restarts every node that may return, and begins the run's lasting
     /// fault, if any. The delays of `SlowStep` faults remain.
     pub(super) fn heal(&mut self, options: &Options, world: &mut World) {
-        world.heal();
-        world.set_network(NetworkConfig::default());
-        world.let_clocks_run();
+        world.network_mut().heal();
+        world.network_mut().set_config(NetworkConfig::default());
+        world.clocks_mut().let_run();
         if options.slow_steps {
-            world.slow_applications(false);
+            world.cluster_mut().slow_applications(false);
         }
         if let Some(disk) = options.disk {
-            world.set_disks(disk);
+            world.cluster_mut().set_disks(disk);
         }
         self.operator.heal();
         self.rollout.iter_mut().for_each(|rollout| rollout.heal(world));
         self.due.clear();
-        if world.aggregators() > 0 {
-            world.resume_aggregator(0);
-            world.start_aggregator(0);
-            world.kill_aggregator(1);
+        if world.config().aggregators > 0 {
+            world.aggregator_mut(0).resume();
+            world.aggregator_mut(0).start();
+            world.aggregator_mut(1).kill();
         }
-        world.resume_gateway();
-        world.start_gateway();
+        world.gateway_mut().resume();
+        world.gateway_mut().start();
         for id in 1..=world.hosts() {
             let settings = world.host_mut(id).settings_mut();
             (settings.processing, settings.service_time) = (None, Duration::ZERO);
-            world.set_distance(Party::Node(id), Duration::ZERO);
+            world.network_mut().set_distance(Party::Node(id), Duration::ZERO);
             repair(world, id);
-            world.resume(id);
-            world.set_disk_fault(id, None);
+            world.node_mut(id).resume();
+            world.disk_mut(id).set_fault(None);
             world.host_mut(id).spare();
             // A worker whose crash is still due may have told the router that it leaves. A real
             // process always ends after that.
@@ -545,10 +548,10 @@ impl Injector {
                 self.operator.restart(world, id);
             }
         }
-        world.end_hangs();
-        (0..world.clients().count()).for_each(|client| world.set_nat(client, None));
+        world.cluster_mut().end_hangs();
+        (0..world.clients().count()).for_each(|client| world.network_mut().set_nat(client, None));
         if options.moves {
-            world.publish_addresses();
+            world.cluster_mut().publish_addresses();
         }
         self.stragglers.heal(world);
         self.traps.heal(world);
@@ -563,7 +566,7 @@ impl Injector {
     fn break_disk(&mut self, world: &mut World, rng: &mut SmallRng, id: FaultId, fault: DiskFault) {
         if let Some(node) = victim(world, rng) {
             self.down.insert(id, vec![node]);
-            world.set_disk_fault(node, Some(fault));
+            world.disk_mut(node).set_fault(Some(fault));
         }
     }
 
@@ -574,9 +577,9 @@ impl Injector {
 
     /// Blocks exactly the pairs that active partitions cut off.
     fn block(&self, world: &mut World) {
-        world.reconnect();
+        world.network_mut().reconnect();
         for &(from, to) in self.cuts.values().flatten() {
-            world.block(from, to);
+            world.network_mut().block(from, to);
         }
     }
 }
@@ -586,7 +589,7 @@ impl Injector {
 pub(super) fn end_slow_steps(options: &Options, world: &mut World) {
     if options.slow_steps {
         (1..=world.hosts()).for_each(|id| world.host_mut(id).volume_mut().remove_delays());
-        world.end_hangs();
+        world.cluster_mut().end_hangs();
     }
 }
 
@@ -600,7 +603,7 @@ fn repair(world: &mut World, id: u16) {
 fn ask_for_snapshots(world: &mut World, rng: &mut SmallRng) {
     for id in world.running() {
         if rng.random() && !world.host(id).is_paused() {
-            world.take_snapshot(id);
+            world.node_mut(id).take_snapshot();
         }
     }
 }
@@ -636,15 +639,15 @@ fn lasting_rules(options: &Options, world: &mut World) {
             let id = at as u16 + 1;
             let mut rng = stream(options.seed, "receiver loss", id.into());
             let receiver = Party::Node(id);
-            world.lose_when(move |flight| flight.to == receiver && rng.random_bool(share));
+            world.network_mut().lose_when(move |flight| flight.to == receiver && rng.random_bool(share));
         }
     }
     if options.laggards {
         let mut rng = stream(options.seed, "chunk loss", 0);
-        world.lose_when(move |flight| flight.what == "snapshot_chunk" && rng.random_bool(CHUNK_LOSS));
+        world.network_mut().lose_when(move |flight| flight.what == "snapshot_chunk" && rng.random_bool(CHUNK_LOSS));
     }
     if let Some(deaf) = options.deaf {
-        world.lose_when(move |flight| {
+        world.network_mut().lose_when(move |flight| {
             flight.to == Party::Node(deaf) && matches!(flight.from, Party::Client(_) | Party::Gateway)
         });
     }

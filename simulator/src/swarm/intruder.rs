@@ -105,9 +105,9 @@ pub(super) fn act(options: &Options, world: &mut World, rng: &mut SmallRng) -> O
     };
     let mut send = |packet| {
         if is_command {
-            world.send_raw(from, request_address(leader), packet);
+            world.network_mut().send_raw(from, request_address(leader), packet);
         } else {
-            world.send_raw_to_group(from, packet);
+            world.network_mut().send_raw_to_group(from, packet);
         }
     };
     write_packets(&head, &body, 2 * BODY_MAX, &mut send).ok()

@@ -38,16 +38,18 @@ pub(super) fn begin(options: &Options, world: &mut World) -> BTreeSet<u16> {
         return BTreeSet::new();
     }
     match kind {
-        LastingFault::OneWayCut => world.block(Party::Node(one), Party::Node(other)),
+        LastingFault::OneWayCut => world.network_mut().block(Party::Node(one), Party::Node(other)),
         LastingFault::Cut => {
-            world.block(Party::Node(one), Party::Node(other));
-            world.block(Party::Node(other), Party::Node(one));
+            world.network_mut().block(Party::Node(one), Party::Node(other));
+            world.network_mut().block(Party::Node(other), Party::Node(one));
         }
         LastingFault::Deaf => {
             // Followers must repeat these replies, because the leader hears no retransmission.
             let (mut first, until) = (0..3, world.now() + Duration::from_millis(50));
-            world.lose_when(move |flight| flight.what == "response" && flight.at < until && first.next().is_some());
-            world.lose_when(move |flight| {
+            world
+                .network_mut()
+                .lose_when(move |flight| flight.what == "response" && flight.at < until && first.next().is_some());
+            world.network_mut().lose_when(move |flight| {
                 flight.to == Party::Node(one) && matches!(flight.from, Party::Client(_) | Party::Gateway)
             });
         }
@@ -55,7 +57,7 @@ pub(super) fn begin(options: &Options, world: &mut World) -> BTreeSet<u16> {
         LastingFault::SlowDisk => return BTreeSet::new(),
         LastingFault::NoMulticast if options.unicast => return BTreeSet::new(),
         LastingFault::NoMulticast => {
-            world.lose_when(|flight| flight.via == Via::Group && matches!(flight.from, Party::Node(_)));
+            world.network_mut().lose_when(|flight| flight.via == Via::Group && matches!(flight.from, Party::Node(_)));
         }
     }
     BTreeSet::from([one, other])

@@ -52,7 +52,7 @@ impl LateCommands {
     pub fn act(&mut self, world: &mut World) {
         let due: Vec<_> = self.0.extract_if(.., |withheld| withheld.is_due(world)).collect();
         for Withheld { node, command, seen } in due {
-            world.count("late_commands");
+            world.tally_mut().count("late_commands");
             deliver(world, node, &command, seen);
         }
     }
@@ -109,7 +109,7 @@ pub(super) fn join_late(world: &mut World, id: u16) -> Option<()> {
 fn deliver(world: &mut World, id: u16, command: &AdminCommand, seen: Precondition) {
     let from = Address::new([10, 9, 8, 8], 888);
     let request = AdminRequest { from, rid: 1, key: None, nonce: None, body: command.encode_with(seen) };
-    let has_effect = world.call_node(id, |node, now| {
+    let has_effect = world.node_mut(id).call(|node, now| {
         let before = traces_of_commands(node);
         node.serve_admin(now, &request);
         traces_of_commands(node) != before

@@ -39,7 +39,7 @@ pub(super) fn inject(world: &mut World, rng: &mut SmallRng) {
         // Whole doublings, because floating-point functions differ between machines.
         None => SHORTEST * (1 << rng.random_range(0..=DOUBLINGS)) + SHORTEST * rng.random_range(0..60) / 60,
     };
-    world.leap(by);
+    world.clocks_mut().leap(by);
 }
 
 /// Ends a run by leaping past the timers that are still pending.
@@ -48,7 +48,7 @@ pub(super) fn fire_remaining_timers(world: &mut World) {
         // The earliest timer gets a leap of its own, so that it may fire while its session lives.
         let timers = pending_timers(world);
         let Some(&(due, wait)) = (if leap == 0 { timers.first() } else { timers.last() }) else { return };
-        world.leap(wait);
+        world.clocks_mut().leap(wait);
 
         let has_fired = |world: &mut World| {
             let applier = world.leader().and_then(|leader| world.applier(leader));

@@ -47,9 +47,9 @@ impl Neighbour {
     /// Runs this cluster up to the current time of the cluster under test, `other`, and exchanges
     /// datagrams with it.
     pub(super) fn act(&mut self, other: &mut World) {
-        other.pass_to(&mut self.world);
+        other.network_mut().pass_to(self.world.network_mut());
         while self.world.step(other.now() + self.ahead) {}
-        self.world.pass_to(other);
+        self.world.network_mut().pass_to(other.network_mut());
         if other.now() < self.write_at {
             return;
         }
@@ -57,17 +57,17 @@ impl Neighbour {
             other.report(Violation::ClustersMix { what });
         }
         (self.writes, self.write_at) = (self.writes + 1, other.now() + WRITE_EVERY);
-        self.world.submit(0, Kind::Write, Request::Add(0, STEP).encode());
+        self.world.client_mut(0).submit(Kind::Write, Request::Add(0, STEP).encode());
     }
 
     fn disturbance(&mut self) -> Option<String> {
-        if let Some(violation) = self.world.violation() {
+        if let Some(violation) = self.world.observer().violation() {
             return Some(violation.to_string());
         }
         if let Some(reason) = (1..=self.world.hosts()).find_map(|id| self.world.host(id).stopped()) {
             return Some(format!("a node has stopped: {reason}"));
         }
-        match self.world.completions(0).pop().map(|(_, completion)| completion.outcome) {
+        match self.world.client_mut(0).take_completions().pop().map(|(_, completion)| completion.outcome) {
             None if self.writes == 0 => None,
             Some(Outcome::Ok(reply)) if decode_reply(&reply) == Some(self.writes * STEP) => None,
             other => Some(format!("write {} has ended as {other:?}", self.writes)),

@@ -189,15 +189,15 @@ impl Operator {
             world.host(id).stopped(),
             Some(StopReason::Removed { .. } | StopReason::OtherIncarnation { .. } | StopReason::OtherProcess { .. })
         );
-        let can_return = world.host(id).member().is_some() && !world.is_gone(id);
+        let can_return = world.host(id).member().is_some() && !world.host(id).is_gone();
         can_return && !turned_away && !self.is_dead(id) && !self.has_rolled_back(id)
     }
 
     /// Restarts a node that may return, even if its scheduled crash has not happened yet.
     pub fn restart(&self, world: &mut World, id: u16) {
         if self.may_restart(world, id) {
-            world.kill(id);
-            world.start(id);
+            world.node_mut(id).kill();
+            world.node_mut(id).start();
         }
     }
 
@@ -206,7 +206,8 @@ impl Operator {
     pub(super) fn replace(&mut self, world: &mut World, id: u16) -> bool {
         let may_begin = self.task.is_none()
             && self.settled(world).is_some_and(|members| {
-                members.of_node(NodeId(id)).is_some() && (world.is_gone(id) || self.can_lose(world, members, Some(id)))
+                members.of_node(NodeId(id)).is_some()
+                    && (world.host(id).is_gone() || self.can_lose(world, members, Some(id)))
             });
         if may_begin {
             self.task = self.admits(world, id, true);
@@ -286,7 +287,7 @@ impl Operator {
                         let (loses_power, copy) = (lost.is_some(), lost.or(self.copy.take()));
                         let next = copy.and_then(|copy| self.roll_back(world, id, epoch, copy));
                         if loses_power && next.is_some() {
-                            world.count("power_losses");
+                            world.tally_mut().count("power_losses");
                         }
                         next
                     }
@@ -296,9 +297,9 @@ impl Operator {
             Task::RollsBack { id, member } if world.host(id).member() == Some(member) => {
                 // The next start lets the group replace the copy. The node would make it by itself, but
                 // logs an error if it hears no leader for long.
-                if !world.is_starting(id) && world.node(id).is_none_or(|node| node.stale_store().is_some()) {
-                    world.kill(id);
-                    world.start_with(id, self.launch);
+                if !world.host(id).is_starting() && world.node(id).is_none_or(|node| node.stale_store().is_some()) {
+                    world.node_mut(id).kill();
+                    world.node_mut(id).start_with(self.launch);
                 }
                 Some(task)
             }
@@ -323,7 +324,7 @@ impl Operator {
                 let is_done = agrees == Some(true);
                 self.end_change(world, id, is_done && is_member(world, id));
                 if is_done && kills {
-                    world.kill(id);
+                    world.node_mut(id).kill();
                 }
                 None
             }
@@ -333,7 +334,7 @@ impl Operator {
 
     /// Records that the joining node, if any, has finished its start.
     fn join(&mut self, world: &World) {
-        if let Some(id) = self.joining.take_if(|id| !world.is_starting(*id)) {
+        if let Some(id) = self.joining.take_if(|id| !world.host(*id).is_starting()) {
             // A fault may have killed the previous process on this host during the task.
             self.dead.remove(&id);
             self.commanded.insert(id, world.last_arrival());
@@ -365,7 +366,7 @@ impl Operator {
     fn end_change(&mut self, world: &mut World, id: u16, is_untrue: bool) {
         self.commanded.insert(id, world.last_arrival());
         if is_untrue {
-            let members = &world.newest_membership().members;
+            let members = &world.checkers().newest_membership().members;
             let what = format!("a command has added or removed n{id}, but the members are {members:?}");
             world.report(Violation::RecipeFails { what });
         }
@@ -406,29 +407,31 @@ impl Operator {
                 let member = world.host(anybody).member()?;
                 let is_intact = world.node(anybody).is_some() && !world.host(anybody).began_alone();
                 if self.returns_volumes && is_intact && members.voters().count() >= 3 && rng.random_bool(0.5) {
-                    self.unmounted = Some(world.unmount(anybody));
+                    self.unmounted = Some(world.disk_mut(anybody).unmount());
                     self.start_empty(world, anybody, true, self.launch.speed);
                     return Some(Task::LacksVolume { id: anybody });
                 }
-                world.kill(anybody);
-                world.replace_disk(anybody);
+                world.node_mut(anybody).kill();
+                world.disk_mut(anybody).replace();
                 // A node refuses a reused identity only if it has heard the first process. A node
                 // that was started as the only voter elects itself without asking other nodes.
                 let knows = |id: u16| match world.node(id) {
                     Some(node) => node.has_heard(member),
-                    None => !world.is_starting(id) && (world.is_gone(id) || world.host(id).member().is_none()),
+                    None => {
+                        !world.host(id).is_starting() && (world.host(id).is_gone() || world.host(id).member().is_none())
+                    }
                 };
                 let host = world.host(anybody);
                 let refused = host.is_initial() && !host.began_alone() && (1..=world.hosts()).all(knows);
                 if refused && rng.random_bool(0.5) {
-                    world.start(anybody);
+                    world.node_mut(anybody).start();
                     return Some(Task::ReusesIdentity { id: anybody, until: now + REFUSED_WITHIN });
                 }
                 self.admits(world, anybody, true)
             }
             FaultKind::VoteRot => {
                 let copy = world.host_mut(anybody).volume_mut().copy_with_lost_vote()?;
-                self.roll_back(world, anybody, members.epoch, copy).inspect(|_| world.count("votes_lost"))
+                self.roll_back(world, anybody, members.epoch, copy).inspect(|_| world.tally_mut().count("votes_lost"))
             }
             FaultKind::Rollback | FaultKind::PowerLoss => {
                 // The disk of a dead node may have batches that were never reported as safe.
@@ -462,9 +465,9 @@ impl Operator {
         {
             return None;
         }
-        world.kill(id);
-        world.put_back_data(id, copy);
-        world.start(id);
+        world.node_mut(id).kill();
+        world.disk_mut(id).put_back(copy);
+        world.node_mut(id).start();
         Some(Task::RollsBack { id, member: world.host(id).member()? })
     }
 
@@ -475,17 +478,17 @@ impl Operator {
         if self.is_dead(id) || !self.can_spare(world, id) {
             return None;
         }
-        world.mount(id, volume);
-        world.start(id);
+        world.disk_mut(id).mount(volume);
+        world.node_mut(id).start();
         Some(Task::RollsBack { id, member: world.host(id).member()? })
     }
 
     /// Kills node `id`, empties its disk, and starts it again. The node asks the group to admit it;
     /// see [`Launch::speed`].
     pub(super) fn start_empty(&mut self, world: &mut World, id: u16, promote: bool, speed: u32) {
-        world.kill(id);
-        world.replace_disk(id);
-        world.start_with(id, Launch { join: true, learner: !promote, speed, ..self.launch });
+        world.node_mut(id).kill();
+        world.disk_mut(id).replace();
+        world.node_mut(id).start_with(Launch { join: true, learner: !promote, speed, ..self.launch });
         self.joining = Some(id);
     }
 
@@ -495,8 +498,8 @@ impl Operator {
     }
 
     fn adds(&mut self, world: &mut World, id: u16, promote: bool) -> Task {
-        world.kill(id);
-        world.replace_disk(id);
+        world.node_mut(id).kill();
+        world.disk_mut(id).replace();
         let addresses = world.host(id).addresses();
         self.terminal.start(world, "add", Some(id), async move |operator| {
             operator.add(NodeId(id), addresses, !promote, UNLIMITED).await.map(|_| true)
@@ -530,7 +533,7 @@ impl Operator {
         let id = member.node().0;
         let is_doomed = self.replaces_all && is_outdated(world, id);
         world.host(id).member() == Some(member)
-            && !world.is_gone(id)
+            && !world.host(id).is_gone()
             && !self.dead.contains(&id)
             && !self.has_rolled_back(id)
             && !is_doomed
@@ -557,7 +560,7 @@ impl Operator {
     /// Members that are down and will return with their disks count too; nodes with a lasting fault
     /// do not.
     fn settled<'a>(&self, world: &'a World) -> Option<&'a Membership> {
-        let members = world.members()?;
+        let members = world.nodes().members()?;
         let later = |id: &u16| world.host(*id).epoch() > members.epoch && !self.affected.contains(id);
         let returns = members.members.keys().filter(|id| self.is_alive(world, **id)).map(|id| id.node().0);
         let nobody = !world.running().into_iter().chain(returns).any(|id| later(&id));
@@ -585,7 +588,7 @@ fn judge_failure(world: &mut World, error: &OperatorError) -> bool {
 /// their disks.
 pub fn known_batch(world: &World, id: u16) -> Option<u64> {
     let member = world.host(id).member()?;
-    let others = world.members()?.members.keys().filter(|other| **other != member);
+    let others = world.nodes().members()?.members.keys().filter(|other| **other != member);
     let known = |other: &MemberId| {
         world.host(other.node().0).volume().stored()?.peers.iter().find(|peer| peer.member == member)
     };
@@ -595,7 +598,7 @@ pub fn known_batch(world: &World, id: u16) -> Option<u64> {
 /// Whether node `id` is a committed member. A leader may commit a change, report it, and die before
 /// the operator looks again. Only the checkers see that, so this asks them and not a leader.
 fn is_member(world: &World, id: u16) -> bool {
-    world.newest_membership().of_node(NodeId(id)).is_some()
+    world.checkers().newest_membership().of_node(NodeId(id)).is_some()
 }
 
 /// Returns whether every client that needs node addresses knows at least one member that stays and
@@ -606,7 +609,7 @@ fn clients_find(world: &World, members: &Membership, lives: impl Fn(u16) -> bool
         let mut staying = members.members.values().filter(|member| member.role != MemberRole::Leaving);
         staying.any(|member| member.addresses.requests == *at)
     };
-    world.clients().all(|client| match client.group() {
+    world.clients().iter().all(|client| match client.group() {
         Receivers::Multicast(_) if !client.core().config().needs_cluster || client.core().cluster() != 0 => true,
         _ => client.nodes().iter().any(|(id, at)| lives(id.0) && stays(at)),
     })

@@ -36,7 +36,7 @@ pub(super) fn sides(options: &Options, hosts: u16, rng: &mut SmallRng, both_ways
 /// Adds the operators' hosts to the blocked pairs of a partition. Each host is cut off like one of
 /// the nodes, or reaches all nodes. So an operator can end up on the side of an isolated leader.
 pub(super) fn with_operators(mut pairs: Vec<(Party, Party)>, world: &World, rng: &mut SmallRng) -> Vec<(Party, Party)> {
-    for operator in (0..TERMINALS).map(|number| Party::Client(world.operator_client(number))) {
+    for operator in (0..TERMINALS).map(|number| Party::Client(world.clients().of_operator(number))) {
         let beside = [None, world.leader(), Some(rng.random_range(1..=world.hosts()))][rng.random_range(0..3)];
         let Some(node) = beside.map(Party::Node) else { continue };
         let place = |party| if party == node { operator } else { party };
@@ -107,7 +107,7 @@ pub(super) fn around_leader_and_clients(world: &World, rng: &mut SmallRng) -> Ve
     let Some(leader) = world.leader().map(Party::Node) else { return pairs };
     let outside: Vec<Party> = pairs.iter().filter(|(from, _)| *from == leader).map(|(_, to)| *to).collect();
     let senders = (0..world.clients().count()).map(Party::Client).chain([Party::Gateway]);
-    let senders = senders.chain((0..world.aggregators()).map(Party::Aggregator));
+    let senders = senders.chain((0..world.config().aggregators).map(Party::Aggregator));
     pairs.extend(senders.flat_map(|from| outside.iter().map(move |to| (from, *to))));
     pairs
 }
@@ -115,6 +115,6 @@ pub(super) fn around_leader_and_clients(world: &World, rng: &mut SmallRng) -> Ve
 /// Returns the pairs to block so that no node receives anything from another node or an aggregator.
 pub(super) fn between_all(world: &World) -> Vec<(Party, Party)> {
     let nodes = || (1..=world.hosts()).map(Party::Node);
-    let senders = nodes().chain((0..world.aggregators()).map(Party::Aggregator));
+    let senders = nodes().chain((0..world.config().aggregators).map(Party::Aggregator));
     senders.flat_map(|from| nodes().filter(move |to| *to != from).map(move |to| (from, to))).collect()
 }

@@ -22,20 +22,20 @@ impl PathFaults {
     /// Starts a fault. `victim` is the node that it affects, if it affects only one.
     pub(super) fn start(&mut self, options: &Options, world: &mut World, id: FaultId, victim: u16, rng: &mut SmallRng) {
         match id.kind {
-            FaultKind::Move if rng.random_bool(0.2) => world.move_host_back(victim),
-            FaultKind::Move => world.move_host(victim),
+            FaultKind::Move if rng.random_bool(0.2) => world.node_mut(victim).move_host_back(),
+            FaultKind::Move => world.node_mut(victim).move_host(),
             FaultKind::Nat => {
                 // Clients without a session come first. They cannot retransmit.
                 let client = options.plain_clients + rng.random_range(0..options.clients);
                 // Replies to requests through a gateway do not pass a symmetric NAT (protocol.md
                 // §7.16).
                 let strictest = if options.gateway.is_some() { Nat::Cone } else { Nat::Symmetric };
-                world.set_nat(client, [None, Some(Nat::Cone), Some(strictest)][rng.random_range(0..3)]);
+                world.network_mut().set_nat(client, [None, Some(Nat::Cone), Some(strictest)][rng.random_range(0..3)]);
             }
             FaultKind::NoMulticast => {
                 let party = [None, None, Some(Party::Node(victim)), Some(Party::Aggregator(0)), Some(Party::Gateway)]
                     [rng.random_range(0..5)];
-                let rule = world.lose_when(move |flight| {
+                let rule = world.network_mut().lose_when(move |flight| {
                     flight.via == Via::Group && party.is_none_or(|party| [flight.from, flight.to].contains(&party))
                 });
                 self.rules.insert(id, rule);
@@ -47,10 +47,10 @@ impl PathFaults {
     /// Ends a fault. The move of a host ends when the name server publishes the new address.
     pub(super) fn end(&mut self, world: &mut World, id: FaultId) {
         if let Some(rule) = self.rules.remove(&id) {
-            world.remove_rule(rule);
+            world.network_mut().remove_rule(rule);
         }
         if id.kind == FaultKind::Move {
-            world.publish_addresses();
+            world.cluster_mut().publish_addresses();
         }
     }
 }

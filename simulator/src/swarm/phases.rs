@@ -90,17 +90,17 @@ pub(crate) fn run_plan(
         seed: options.seed,
         mode: options.mode,
         verdict,
-        faults: world.map(World::faults).unwrap_or_default(),
-        traffic: world.map(|world| world.transit().traffic().clone()).unwrap_or_default(),
+        faults: world.map(|world| world.observer().faults()).unwrap_or_default(),
+        traffic: world.map(|world| world.network().traffic().clone()).unwrap_or_default(),
         tally: world.map(World::counter_totals).unwrap_or_default(),
-        delivered: world.map_or(0, |world| world.transit().delivered()),
-        trace: world.map_or(0, |world| world.transit().trace()),
-        failovers: world.map_or(Vec::new(), |world| world.failovers().to_vec()),
+        delivered: world.map_or(0, |world| world.network().delivered()),
+        trace: world.map_or(0, |world| world.network().trace()),
+        failovers: world.map_or(Vec::new(), |world| world.observer().failovers().to_vec()),
         time: world.map_or(Duration::ZERO, |world| world.now().since(Instant::ZERO)),
         operations: workload.map_or(0, Workload::executed_count),
         answered: workload.map_or(0, |workload| workload.answered),
         exercised: panics::catch(|| Exercised::of(plan, &logs)).unwrap_or_default(),
-        recent: world.map_or(Vec::new(), |world| world.recent().map(ToString::to_string).collect()),
+        recent: world.map_or(Vec::new(), |world| world.observer().recent().map(ToString::to_string).collect()),
         log: if has_failed { judge::evidence(plan, &logs) } else { Vec::new() },
     };
     (report, recorded)
@@ -126,7 +126,7 @@ fn observed_world(options: &Options, mut config: WorldConfig, plan: &Arc<Plan>, 
     let program = |age: Age| {
         let (build, plan, logs) = (plan.build(age), plan.clone(), logs.clone());
         let make = Box::new(move |id| Box::new(Observed::new(plan.clone(), age, &logs, id)) as _);
-        let program = Program::erased(make, build.versions().clone(), build.classifier());
+        let program = Program::erased(make, build.versions().clone(), build.classifier(), Observed::PROBE);
         if has_next_format && age == Age::New { program.with_next_format() } else { program }
     };
     World::with_programs(config, plan.ages().iter().copied().map(program).collect())
@@ -184,7 +184,7 @@ fn run_phases(options: &Options, world: &mut World, workload: &mut Workload, wat
         leaps::fire_remaining_timers(world);
     }
     workload.check_sessions(options, world);
-    world.finish_workers();
+    world.cluster_mut().finish_workers();
     result.err()
 }
 
@@ -238,13 +238,13 @@ fn reasons_not_ready(world: &World) -> String {
 
 /// Returns whether the run has not failed so far.
 fn goes_on(world: &World, workload: &Workload, watch: &ErrorWatch) -> bool {
-    world.violation().is_none() && watch.first().is_none() && !workload.logs.have_failed()
+    world.observer().violation().is_none() && watch.first().is_none() && !workload.logs.have_failed()
 }
 
 /// Advances the time to `at`, or until a client has a completion.
 fn advance(world: &mut World, at: Instant) {
     let at = at.max(world.now() + Duration::from_nanos(1));
-    while world.step(at) && !world.has_completions() {}
+    while world.step(at) && !world.clients().has_completions() {}
 }
 
 fn judge_run(
@@ -255,7 +255,7 @@ fn judge_run(
     watch: &ErrorWatch,
     waits_for: Option<String>,
 ) -> Verdict {
-    if let Some(violation) = world.violation() {
+    if let Some(violation) = world.observer().violation() {
         return Verdict::Safety(violation.clone());
     }
     if let Some(what) = watch.first() {
@@ -269,11 +269,11 @@ fn judge_run(
         return verdict;
     }
     // A node that is not a member is right to stop.
-    let is_member = |id: &u16| match (world.members(), world.host(*id).member()) {
+    let is_member = |id: &u16| match (world.nodes().members(), world.host(*id).member()) {
         (Some(members), Some(me)) => members.get(me).is_some(),
         _ => true,
     };
-    let stopped: Vec<u16> = world.hosts_stopped().into_iter().filter(is_member).collect();
+    let stopped: Vec<u16> = world.nodes().stopped().into_iter().filter(is_member).collect();
     if !stopped.is_empty() {
         let reason = world.host(stopped[0]).stopped().map(ToString::to_string).unwrap_or_default();
         return Verdict::Liveness(format!("nodes {stopped:?} have stopped by themselves: {reason}"));

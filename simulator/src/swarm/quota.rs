@@ -36,7 +36,7 @@ impl QuotaOperator {
         // The small quota is a few rows, so that deletes can get below it again.
         let bytes = [None, Some(0), Some(self.rng.random_range(0..400))][self.rng.random_range(0..3)];
         // There may be no leader, or it may be busy with another change.
-        if world.command(|node, now| node.set_quota(now, bytes)).is_ok() {
+        if world.cluster_mut().command(|node, now| node.set_quota(now, bytes)).is_ok() {
             self.next = world.now() + Duration::from_millis(self.rng.random_range(10..200));
         }
     }

@@ -100,7 +100,7 @@ impl Recipe {
         nodes.shuffle(rng);
         let is_whole = nodes.len() == members.members.len() && members.awaited.is_empty();
         let names_nodes = !is_whole || members.voters().count() < 3 || rng.random_bool(0.3);
-        let loses_data = !world.is_durable();
+        let loses_data = !world.config().node.durable;
         Self { nodes: nodes.into(), loses_data, names_nodes, ..Self::replacement(0, operator, rng) }
     }
 
@@ -156,20 +156,20 @@ impl Recipe {
 
     fn stop(&mut self, world: &mut World, id: u16) {
         if !world.host(id).is_paused() {
-            world.resign(id);
+            world.node_mut(id).resign();
         }
         self.step = Step::Stops { id, until: world.now() + RESIGNS_FOR };
     }
 
     /// Ends the process of a node, starts another one, and begins to wait for it.
     fn restart(&mut self, world: &mut World, operator: &mut Operator, id: u16) {
-        let members = world.newest_membership().clone();
+        let members = world.checkers().newest_membership().clone();
         if !members.is_quorum(|member| member.node().0 != id && operator.is_alive(world, member)) {
             let command = if self.names_nodes { "can-stop" } else { "wait" };
             let what = format!("`cluster {command}` lets n{id} stop, but no quorum of {:?} is left", members.members);
             return world.report(Violation::RecipeFails { what });
         }
-        world.count("nodes_stopped_by_recipes");
+        world.tally_mut().count("nodes_stopped_by_recipes");
         if self.loses_data {
             let promote = members.of_node(NodeId(id)).is_none_or(|(_, member)| member.role != PERMANENT_LEARNER);
             operator.start_empty(world, id, promote, self.join_speed);
@@ -190,10 +190,11 @@ impl Recipe {
     /// Checks the nodes for which `cluster wait` has waited. Any of them may have crashed since its
     /// reply, so only facts count that a crash does not change.
     fn check_ready(&self, world: &mut World, started: Option<u16>) {
-        let members = world.newest_membership();
+        let members = world.checkers().newest_membership();
         let all = members.members.keys().map(|member| member.node().0).filter(|_| !self.names_nodes);
         let lacks = |id: u16| {
-            let member = world.host(id).member().filter(|_| !world.is_gone(id)).and_then(|member| members.get(member));
+            let member =
+                world.host(id).member().filter(|_| !world.host(id).is_gone()).and_then(|member| members.get(member));
             match member.map(|member| member.role) {
                 None => Some(format!("`cluster wait` has returned, but n{id} has not joined")),
                 Some(MemberRole::Voter | PERMANENT_LEARNER) => None,

@@ -133,7 +133,7 @@ impl Rollout {
             self.step(options, world, operator);
             // A new process asks the name server, which knows all moves once the faults have ended.
             if self.is_healed && options.moves {
-                world.publish_addresses();
+                world.cluster_mut().publish_addresses();
             }
         }
     }
@@ -201,10 +201,10 @@ impl Rollout {
             // Restarts that upgrade no node would repeat for ever, and keep the others from
             // recovering.
             if all.iter().any(|id| waiting.contains(id)) && !self.is_proposed {
-                all.iter().for_each(|id| world.kill(*id));
+                all.iter().for_each(|id| world.node_mut(*id).kill());
                 for id in all {
                     world.host_mut(id).settings_mut().program = NEW;
-                    world.start(id);
+                    world.node_mut(id).start();
                 }
             }
         } else {
@@ -243,7 +243,7 @@ impl Rollout {
 /// Installs a program on a host, and restarts or replaces its node if the group can afford that
 /// now. Returns whether the program was installed.
 fn install(options: &Options, world: &mut World, operator: &mut Operator, id: u16, program: usize) -> bool {
-    if options.disk.is_none() || world.is_gone(id) {
+    if options.disk.is_none() || world.host(id).is_gone() {
         let is_replaced = operator.replace(world, id);
         if is_replaced {
             world.host_mut(id).settings_mut().program = program;

@@ -50,12 +50,12 @@ impl SealFaults {
 pub(super) fn reload(world: &mut World, rng: &mut SmallRng) -> Option<()> {
     let mut parties = parties(world);
     parties.retain(|party| !matches!(party, Party::Node(_)));
-    world.reload_keys(*parties.choose(rng)?);
+    world.cluster_mut().reload_keys(*parties.choose(rng)?);
     Some(())
 }
 
 fn parties(world: &World) -> Vec<Party> {
     let clients = (0..world.clients().count()).map(Party::Client);
-    let roles = (0..world.aggregators()).map(Party::Aggregator).chain([Party::Gateway]);
+    let roles = (0..world.config().aggregators).map(Party::Aggregator).chain([Party::Gateway]);
     (1..=world.hosts()).map(Party::Node).chain(clients).chain(roles).collect()
 }

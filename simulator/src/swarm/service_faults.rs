@@ -43,11 +43,11 @@ impl ServiceFaults {
             && let Some(halt) = world.leader().and_then(|id| world.applier(id)).and_then(Applier::halt)
         {
             // The leader refuses until all members have reported that they lack the entry.
-            _ = world.command(|node, now| node.skip_entry(now, halt.index, halt.position));
+            _ = world.cluster_mut().command(|node, now| node.skip_entry(now, halt.index, halt.position));
         }
         if self.damaged.is_some() && states(world).len() > 1 {
             // A node ignores the command unless it reports a dispute.
-            world.running().into_iter().for_each(|id| world.accept_state_of_leader(id));
+            world.running().into_iter().for_each(|id| world.node_mut(id).accept_state_of_leader());
         }
     }
 

@@ -19,8 +19,9 @@ use r2p2::client::Event;
 use r2p2::wire::MESSAGE_COST;
 
 use super::options::Options;
-use crate::check::executed::{Action, Call, Logs, Place, lock};
+use crate::check::executed::{Logs, Place, lock};
 use crate::checkers::{Result, Violation};
+use crate::probe::{Action, Call};
 use crate::{Party, World};
 
 /// Total size of all service messages, in bytes, up to which the nodes have room for them. Up to
@@ -94,7 +95,7 @@ impl Sessions {
         }
         self.compare_with_table(world, !lock(log).skipped.is_empty())?;
         for client in 0..options.clients + options.plain_clients {
-            for (_, session, event) in world.events_with_sessions(client) {
+            for (_, session, event) in world.client_mut(client).take_events_with_sessions() {
                 self.taken(session.unwrap_or_default(), &event, self.outdated.contains(&client))?;
             }
         }
@@ -106,7 +107,7 @@ impl Sessions {
     /// are dropped.
     fn compare_with_table(&mut self, world: &World, was_skipped: bool) -> Result {
         let last = self.last.map_or(0, |((index, _), _)| index);
-        let is_ahead = |applied| applied > self.compared && world.number_after(applied) >= last;
+        let is_ahead = |applied| applied > self.compared && world.checkers().numbers().last_of(applied) >= last;
         let mut appliers = (1..=world.hosts()).filter_map(|id| world.applier(id));
         let Some(applier) = appliers.find(|of| is_ahead(of.applied()) && of.halted().is_none()) else { return Ok(()) };
         self.compared = applier.applied();
@@ -194,13 +195,15 @@ impl Sessions {
 /// Checks that no client relies on a session that has expired, if all clocks are as good as
 /// documented.
 fn check_lease(options: &Options, world: &World, session: u64) -> Result {
-    let faults = world.faults();
+    let faults = world.observer().faults();
     let are_clocks_good = options.drift_ppm_max <= LEASE_DRIFT_MAX && faults.clock_jumps + faults.clock_stalls == 0;
     // With a wrong policy, a client takes direct reads for ordered ones.
     if !are_clocks_good || options.policy.is_some() || options.own_expiry > Some(options.session_expiry) {
         return Ok(());
     }
-    for (number, client) in world.clients().enumerate().filter(|(_, client)| client.core().session() == Some(session)) {
+    for (number, client) in
+        world.clients().iter().enumerate().filter(|(_, client)| client.core().session() == Some(session))
+    {
         let left = client.session_until().unwrap_or_default().since(world.local_now(Party::Client(number)));
         if !left.is_zero() {
             let what = format!("session {session} has expired, but client {number} relies on it for {left:?} more");

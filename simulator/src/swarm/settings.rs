@@ -34,11 +34,12 @@ pub(super) fn change(options: &Options, world: &mut World, rng: &mut SmallRng) -
     let (command, result) = if rng.random_bool(0.1) {
         // An entry that the leader has executed cannot be skipped, unless it is skipped already.
         let index = rng.random_range(1..=applied.max(1));
-        let result = (index <= applied).then(|| world.command(|node, now| node.skip_entry(now, index, 0)))?;
+        let result =
+            (index <= applied).then(|| world.cluster_mut().command(|node, now| node.skip_entry(now, index, 0)))?;
         (format!("skip {index}"), result)
     } else {
         let (name, value) = draw(options, &mut expected, rng);
-        (format!("set {name} {value}"), world.command(|node, now| node.change_setting(now, name, value)))
+        (format!("set {name} {value}"), world.cluster_mut().command(|node, now| node.change_setting(now, name, value)))
     };
     // The leader may refuse, for example during a leader transfer.
     result.ok()?;
@@ -57,7 +58,7 @@ pub(super) fn change_seed(world: &mut World) {
     let Some(leader) = world.leader().and_then(|id| world.node(id)) else { return };
     if leader.cluster().is_complete() {
         let seed = scramble(leader.consensus().log().last());
-        _ = world.command(|node, now| node.change_setting(now, "seed", seed));
+        _ = world.cluster_mut().command(|node, now| node.change_setting(now, "seed", seed));
     }
 }
 

@@ -69,10 +69,10 @@ pub(super) fn meet_again(options: &Options, world: &mut World, workload: &mut Wo
         if is_sent && options.nats && options.gateway.is_some() {
             // Only after a timeout does a client open its new NAT to all nodes (protocol.md
             // §7.16).
-            let rule = world.lose_when(move |flight| flight.to == Party::Client(client));
+            let rule = world.network_mut().lose_when(move |flight| flight.to == Party::Client(client));
             let before = world.client(client).counters().timeouts;
             world.run_until(FOUND_WITHIN, |world| world.client(client).counters().timeouts > before);
-            world.remove_rule(rule);
+            world.network_mut().remove_rule(rule);
         }
         if is_sent && steady_state.outcome(world, client, FOUND_WITHIN).is_none() {
             return Err(format!("client {client} gets no reply after addresses have changed"));
@@ -96,7 +96,7 @@ struct SteadyStateCheck<'a> {
 
 /// Number of FEEDBACK packets that the gateway or router has refused, for example as too old.
 fn refused_feedback(world: &World) -> u64 {
-    world.counted("feedback_refused")
+    world.tally().counted("feedback_refused")
 }
 
 type Result = std::result::Result<(), String>;
@@ -123,7 +123,7 @@ impl<'a> SteadyStateCheck<'a> {
         let end = world.now() + self.options.order_age_max * 4 + ANSWERED_WITHIN;
         while let Some(id) = holds_requests(world)
             && self.is_healthy
-            && world.violation().is_none()
+            && world.observer().violation().is_none()
         {
             if world.now() > end {
                 return Err(format!("n{id} never forgets its unordered requests"));
@@ -209,7 +209,7 @@ impl<'a> SteadyStateCheck<'a> {
 
     fn pass_copies(&mut self, world: &mut World) {
         if let Some((rule, _)) = self.losing.take() {
-            world.remove_rule(rule);
+            world.network_mut().remove_rule(rule);
         }
     }
 
@@ -224,7 +224,7 @@ impl<'a> SteadyStateCheck<'a> {
         // idempotency key answers above the quota.
         let is_executed = self.workload.operations[before..].last().is_some_and(|write| !write.is_refused());
         let context = self.workload.sessions.last_context().filter(|context| is_executed && Some(*context) != earlier);
-        let (Some(context), Some(members)) = (context, world.members()) else { return Ok(()) };
+        let (Some(context), Some(members)) = (context, world.nodes().members()) else { return Ok(()) };
         // The leader may still count the clock of a dead voter, as it was long ago.
         let clocks = members
             .voters()
@@ -295,15 +295,15 @@ impl<'a> SteadyStateCheck<'a> {
 
     /// Waits for the outcome of a client's operation.
     fn outcome(&mut self, world: &mut World, client: usize, limit: Duration) -> Option<Outcome> {
-        world.run_until(limit, |world| world.has_completions_of(client));
+        world.run_until(limit, |world| world.clients().has_completions_of(client));
         let is_set_back = |(_, before): &(u64, Vec<u64>)| {
             setbacks(world, self.is_healthy).iter().zip(before).any(|(now, was)| now > was)
         };
-        if !world.has_completions_of(client) && self.losing.as_ref().is_some_and(is_set_back) {
+        if !world.clients().has_completions_of(client) && self.losing.as_ref().is_some_and(is_set_back) {
             self.pass_copies(world);
-            world.run_until(FOUND_WITHIN, |world| world.has_completions_of(client));
+            world.run_until(FOUND_WITHIN, |world| world.clients().has_completions_of(client));
         }
-        let (at, completion) = world.completions(client).pop()?;
+        let (at, completion) = world.client_mut(client).take_completions().pop()?;
         let outcome = completion.outcome.clone();
         self.workload.ended(self.options, world, client, at, completion);
         Some(outcome)
@@ -312,7 +312,7 @@ impl<'a> SteadyStateCheck<'a> {
     /// Whether the other running members form a quorum without the leader, and no joint membership
     /// is in force.
     fn can_lose_leader(&self, world: &World) -> bool {
-        let (Some(leader), Some(members)) = (world.leader(), world.members()) else { return false };
+        let (Some(leader), Some(members)) = (world.leader(), world.nodes().members()) else { return false };
         let lives = |id: MemberId| {
             let node = id.node().0;
             node != leader && world.host(node).member() == Some(id) && world.node(node).is_some()
@@ -335,7 +335,7 @@ impl<'a> SteadyStateCheck<'a> {
         } else {
             self.pass_copies(world);
         }
-        world.set_exit_detection(ExitDetectionConfig::default());
+        world.cluster_mut().set_exit_detection(ExitDetectionConfig::default());
         let clients = self.options.without_sessions()..world.clients().count();
         let mut waiting = Vec::new();
         for client in clients.take(AT_DEATH) {
@@ -346,7 +346,7 @@ impl<'a> SteadyStateCheck<'a> {
         }
         let after = stream(self.options.seed, "death", 0).random_range(0..400);
         world.run_for(Duration::from_micros(after));
-        world.kill(leader);
+        world.node_mut(leader).kill();
         for client in waiting {
             match self.outcome(world, client, SURVIVED_WITHIN) {
                 Some(Outcome::Ok(_) | Outcome::ServiceError(_) | Outcome::ReplyGone | Outcome::Expired) => {}
@@ -377,7 +377,7 @@ fn name(kind: Kind) -> &'static str {
 /// the id of that loss rule.
 fn lose_retransmissions(world: &mut World) -> u64 {
     let mut seen = BTreeMap::<_, BTreeSet<_>>::new();
-    world.lose_when(move |flight| {
+    world.network_mut().lose_when(move |flight| {
         if !matches!((flight.what, flight.from), ("request", Party::Client(_)) | ("drop", Party::Gateway)) {
             return false;
         }

@@ -99,7 +99,7 @@ impl Stragglers {
             shared.borrow_mut().is_reversed = true;
         }
         let held = shared.clone();
-        let rule = world.lose_when(move |flight| {
+        let rule = world.network_mut().lose_when(move |flight| {
             let mut held = held.borrow_mut();
             let is_affected = match (flight.from, flight.to) {
                 (from, Party::Aggregator(0)) => from == node,
@@ -124,7 +124,7 @@ impl Stragglers {
     pub(super) fn start_replies(&mut self, world: &mut World, id: FaultId, client: usize) {
         let shared = Rc::<RefCell<Held>>::default();
         let held = shared.clone();
-        let rule = world.lose_when(move |flight| {
+        let rule = world.network_mut().lose_when(move |flight| {
             let datagrams = &mut held.borrow_mut().datagrams;
             if matches!(flight.from, Party::Node(_))
                 && flight.to == Party::Client(client)
@@ -140,7 +140,7 @@ impl Stragglers {
     /// Begins to lose all datagrams of one kind, either from a node or to it.
     pub(super) fn filter(&mut self, world: &mut World, id: FaultId, node: u16, rng: &mut SmallRng) {
         let (kind, is_outward) = (FILTERED[rng.random_range(0..FILTERED.len())], rng.random_bool(0.5));
-        let rule = world.lose_when(move |flight| {
+        let rule = world.network_mut().lose_when(move |flight| {
             flight.what == kind && Party::Node(node) == if is_outward { flight.from } else { flight.to }
         });
         self.0.insert(id, (rule, Rc::new(RefCell::new(Held::default()))));
@@ -160,9 +160,9 @@ impl Stragglers {
             deliver(world, heartbeat.into_iter().collect());
             // A durable leader offers a snapshot only for entries that have left its journal.
             if let Some(leader) =
-                world.leader().filter(|id| is_owed && world.is_durable() && !world.host(*id).is_paused())
+                world.leader().filter(|id| is_owed && world.config().node.durable && !world.host(*id).is_paused())
             {
-                world.take_snapshot(leader);
+                world.node_mut(leader).take_snapshot();
             }
             let mut held = held.borrow_mut();
             match (held.node.and_then(|node| world.host(node).volume().sealed_index()), held.is_deaf) {
@@ -194,7 +194,7 @@ impl Stragglers {
     /// other kinds.
     pub(super) fn end(&mut self, world: &mut World, id: FaultId) {
         let Some((rule, held)) = self.0.remove(&id) else { return };
-        world.remove_rule(rule);
+        world.network_mut().remove_rule(rule);
         if let Some(node) = held.borrow().node {
             world.host_mut(node).volume_mut().set_seal_delay(Duration::ZERO);
         }
@@ -215,11 +215,11 @@ fn deliver(world: &mut World, datagrams: Vec<Datagram>) {
         };
         let (from, to) = match (from, to) {
             (Party::Node(id), Party::Client(number)) => {
-                world.count("replies_held_back");
+                world.tally_mut().count("replies_held_back");
                 (world.host(id).addresses().requests, client_address(number))
             }
             _ => (address(from), address(to)),
         };
-        world.arrive_late(from, to, packet, wire);
+        world.network_mut().arrive_late(from, to, packet, wire);
     }
 }

@@ -35,7 +35,7 @@ impl Tail {
 
         // An entry must leave both the memory and the WAL.
         if log.first() > self.first {
-            world.take_snapshot(successor);
+            world.node_mut(successor).take_snapshot();
         } else {
             settings::change_seed(world);
         }

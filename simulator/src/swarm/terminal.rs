@@ -92,7 +92,8 @@ impl<R: 'static> Terminal<R> {
         node: Option<u16>,
         command: impl AsyncFnOnce(&mut Operator<Link>) -> R + 'static,
     ) {
-        let endpoint = world.begin_command(self.purpose as usize, name, node);
+        let client = world.clients().of_operator(self.purpose as usize);
+        let endpoint = world.client_mut(client).begin_command(name, node);
         let zero = Instant::ZERO;
         let shared = Shared { endpoint, local: zero, now: zero, until: zero, completions: Vec::new() };
         let link = Link(Rc::new(RefCell::new(shared)));
@@ -104,15 +105,16 @@ impl<R: 'static> Terminal<R> {
     /// result once, when it has finished.
     pub fn poll(&mut self, world: &mut World) -> Option<R> {
         let (Link(shared), command) = self.running.as_mut()?;
-        let client = world.operator_client(self.purpose as usize);
+        let client = world.clients().of_operator(self.purpose as usize);
         let now = Instant::ZERO + world.now().since(Instant::ZERO) * SPEED;
-        if now < shared.borrow().until && !world.has_completions_of(client) {
+        if now < shared.borrow().until && !world.clients().has_completions_of(client) {
             return None;
         }
         shared.borrow_mut().now = now;
-        shared.borrow_mut().completions.extend(world.completions(client).into_iter().map(|(_, ended)| ended));
+        let completions = world.client_mut(client).take_completions();
+        shared.borrow_mut().completions.extend(completions.into_iter().map(|(_, ended)| ended));
         let mut polled = Poll::Pending;
-        world.call_client(client, |endpoint, local| {
+        world.client_mut(client).call(|endpoint, local| {
             shared.borrow_mut().local = local;
             mem::swap(endpoint, &mut shared.borrow_mut().endpoint);
             polled = command.as_mut().poll(&mut Context::from_waker(Waker::noop()));
@@ -126,7 +128,8 @@ impl<R: 'static> Terminal<R> {
     /// Ends the process of the command, if one runs. Its datagrams may still arrive.
     pub(super) fn interrupt(&mut self, world: &mut World) {
         if self.running.take().is_some() {
-            world.end_command(self.purpose as usize);
+            let client = world.clients().of_operator(self.purpose as usize);
+            world.client_mut(client).end_command();
         }
     }
 }

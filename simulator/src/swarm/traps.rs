@@ -41,7 +41,7 @@ impl Traps {
         };
         world.host_mut(id).volume_mut().set_trap(trap);
         if trap == DiskTrap::CrashAtTake && !world.host(id).is_paused() {
-            world.take_snapshot(id);
+            world.node_mut(id).take_snapshot();
         }
     }
 
@@ -50,7 +50,7 @@ impl Traps {
     pub(super) fn leave_behind(&mut self, id: u16, world: &mut World) -> Vec<(Party, Party)> {
         self.arm_until(Instant::FAR_FUTURE, world);
         let others = (1..=world.hosts()).filter(|other| *other != id).map(Party::Node);
-        let others = others.chain((0..world.aggregators()).map(Party::Aggregator));
+        let others = others.chain((0..world.config().aggregators).map(Party::Aggregator));
         others.flat_map(|other| [(Party::Node(id), other), (other, Party::Node(id))]).collect()
     }
 
@@ -79,7 +79,7 @@ impl Traps {
             (1..=world.hosts()).for_each(|id| world.host_mut(id).spare());
         }
         if let Some(leader) = self.leaves_behind_until.and_then(|_| leader_with_needed_journal(world)) {
-            world.take_snapshot(leader);
+            world.node_mut(leader).take_snapshot();
         }
     }
 

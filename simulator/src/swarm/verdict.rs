@@ -99,7 +99,7 @@ pub struct Report {
     pub trace: u64,
     /// Virtual duration of the run.
     pub time: Duration,
-    /// Durations of all failovers; see [`World::failovers`](crate::World::failovers).
+    /// Durations of all failovers; see [`Observer::failovers`](crate::world::Observer::failovers).
     pub failovers: Vec<Duration>,
     /// Number of operations that may have been executed.
     pub operations: u64,

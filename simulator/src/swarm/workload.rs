@@ -16,10 +16,11 @@ use super::faults::wait;
 use super::options::Options;
 use super::sessions::Sessions;
 use crate::World;
-use crate::check::executed::{CallResult, Logs, lock};
+use crate::check::executed::{Logs, lock};
 use crate::check::operation::Operation;
 use crate::check::plan::{Age, Generator, Plan, SimulatedClient};
 use crate::checkers::Violation;
+use crate::probe::CallResult;
 use crate::streams::stream;
 
 /// A cache of this size never evicts the replies of a run.
@@ -160,7 +161,7 @@ impl Workload {
             for (&ticket, (_, cancel_at)) in &mut client.outstanding {
                 *cancel_at = Instant::FAR_FUTURE;
                 if !client.state.has_session {
-                    world.cancel(number, ticket);
+                    world.client_mut(number).cancel(ticket);
                 }
             }
         }
@@ -188,18 +189,18 @@ impl Workload {
             self.clients.iter_mut().for_each(|client| client.state.version = self.version);
         }
         for number in 0..self.clients.len() {
-            for (at, completion) in world.completions(number) {
+            for (at, completion) in world.client_mut(number).take_completions() {
                 self.ended(options, world, number, at, completion);
                 // A further operation waits until the session has ended, so the run does too.
                 let client = &mut self.clients[number];
                 if client.left > 0 && client.state.details.random_bool(options.closes) {
-                    if options.abandons { world.abandon(number) } else { world.close(number) }
+                    if options.abandons { world.client_mut(number).abandon() } else { world.client_mut(number).close() }
                 }
             }
             for (&ticket, (_, cancel_at)) in &mut self.clients[number].outstanding {
                 if *cancel_at <= now {
                     *cancel_at = Instant::FAR_FUTURE;
-                    world.cancel(number, ticket);
+                    world.client_mut(number).cancel(ticket);
                 }
             }
             while self.clients[number].left > 0
@@ -217,7 +218,7 @@ impl Workload {
         for number in (options.without_sessions()..self.clients.len()).cycle().take(TAIL_OPERATIONS) {
             self.clients[number].left += 1;
             self.submit(options, world, number, (options.think, None));
-            world.drive_client(number);
+            world.client_mut(number).drive();
         }
     }
 
@@ -235,7 +236,7 @@ impl Workload {
             let kind = like.map(|first| if first.is_read { Kind::Read } else { Kind::Write });
             self.submit(options, world, number, (think, kind));
         }
-        world.drive_client(number);
+        world.client_mut(number).drive();
     }
 
     /// Lets client `number` submit an operation, if possible of this `kind`. The client's next
@@ -300,7 +301,7 @@ impl Workload {
         };
         let Some(request) = request else { return Ok(false) };
         let sent = self.send(world, number, kind, request, Instant::FAR_FUTURE);
-        world.drive_client(number);
+        world.client_mut(number).drive();
         sent.map(|()| true)
     }
 
@@ -317,7 +318,7 @@ impl Workload {
         if let Some(what) = self.classified_differently(number, &request) {
             world.report(Violation::UpgradeUnsafe { what });
         }
-        let ticket = world.hand_in(number, Duration::ZERO, kind, request.clone())?;
+        let ticket = world.client_mut(number).hand_in(Duration::ZERO, kind, request.clone())?;
         let client = &mut self.clients[number];
         client.outstanding.insert(ticket, (self.operations.len(), cancel_at));
         self.operations.push(Operation {
@@ -415,11 +416,11 @@ impl Workload {
                 .any(|log| lock(log).answers(*index, &operation.request).any(|(_, answer)| is_received(answer)))
         };
         let in_bundle =
-            world.number_in_bundle(number, &completion).filter(|index| !operation.is_read || is_from(index));
+            world.client_mut(number).number_in_bundle(&completion).filter(|index| !operation.is_read || is_from(index));
         operation.index = completion
             .entry_index
             .filter(|_| is_executed)
-            .map(|index| in_bundle.unwrap_or_else(|| world.number_after(index)));
+            .map(|index| in_bundle.unwrap_or_else(|| world.checkers().numbers().last_of(index)));
         operation.end = Some((at, completion.outcome));
     }
 }

@@ -114,7 +114,7 @@ impl Raw {
         config.clients = 0;
         let mut world = World::new(config, Registers::default);
         for number in 0..IN_FLIGHT {
-            world.send_raw(RAW[number % 2], RAW[(number + 1) % 2], Bytes::from(vec![number as u8; 64]));
+            world.network_mut().send_raw(RAW[number % 2], RAW[(number + 1) % 2], Bytes::from(vec![number as u8; 64]));
         }
         Self { deliveries, world }
     }
@@ -123,15 +123,15 @@ impl Raw {
 impl Run for Raw {
     fn run_to(&mut self, tenth: u64) -> u64 {
         let end = self.deliveries * tenth / 10;
-        while self.world.transit().delivered() < end {
+        while self.world.network().delivered() < end {
             self.world.step(Instant::FAR_FUTURE);
             for (at, to) in [(RAW[0], RAW[1]), (RAW[1], RAW[0])] {
-                for datagram in self.world.mailbox(at) {
-                    self.world.send_raw(at, to, datagram);
+                for datagram in self.world.network_mut().mailbox(at) {
+                    self.world.network_mut().send_raw(at, to, datagram);
                 }
             }
         }
-        self.world.transit().delivered()
+        self.world.network().delivered()
     }
 }
 
@@ -170,24 +170,24 @@ impl Cluster {
             0 => (Kind::Read, Request::Get(register)),
             _ => (Kind::Write, Request::Add(register, 1)),
         };
-        self.world.submit(client, kind, request.encode());
+        self.world.client_mut(client).submit(kind, request.encode());
     }
 }
 
 impl Run for Cluster {
     fn run_to(&mut self, tenth: u64) -> u64 {
         let end = self.deliveries * tenth / 10;
-        while self.world.transit().delivered() < end {
+        while self.world.network().delivered() < end {
             self.world.step(Instant::FAR_FUTURE);
-            if self.world.has_completions() {
+            if self.world.clients().has_completions() {
                 for client in 0..self.clients {
-                    for _ in 0..self.world.completions(client).len() {
+                    for _ in 0..self.world.client_mut(client).take_completions().len() {
                         self.submit(client);
                     }
                 }
             }
         }
-        self.world.transit().delivered()
+        self.world.network().delivered()
     }
 }
 

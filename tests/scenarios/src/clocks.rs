@@ -17,7 +17,7 @@ fn others(world: &Cluster, id: u16) -> Vec<u16> {
 
 /// Kills the leader and returns its successor.
 fn depose(world: &mut Cluster, leader: u16) -> u16 {
-    world.kill(leader);
+    world.node_mut(leader).kill();
     let elected = world.run_until(10 * SECOND, |world| world.leader().is_some());
     assert!(elected);
     world.elect()
@@ -49,7 +49,7 @@ fn a_new_leader_whose_clock_is_one_hour_ahead_expires_no_session() {
     let leader = world.elect();
     assert_eq!(call(&mut world, 0, Add(1, 1)), 1);
     for id in others(&world, leader) {
-        world.jump_clock(Party::Node(id), HOUR);
+        world.clocks_mut().jump(Party::Node(id), HOUR);
     }
     assert_eq!(call(&mut world, 0, Add(1, 1)), 2);
     let before = log_time(&world, leader);
@@ -59,7 +59,7 @@ fn a_new_leader_whose_clock_is_one_hour_ahead_expires_no_session() {
     assert_eq!(drain(&mut world, 0, 1)[0].outcome, Outcome::Ok(3u64.to_be_bytes().to_vec().into()));
     let passed = log_time(&world, new) - before;
     assert!(passed < 10 * SECOND, "log time has advanced by {passed:?}");
-    assert_eq!(world.faults().clock_jumps, 2);
+    assert_eq!(world.observer().faults().clock_jumps, 2);
     converge(&mut world);
 }
 
@@ -79,16 +79,16 @@ fn sessions_expire_under_a_leader_whose_clock_is_behind() {
     });
     let leader = world.elect();
     // The leader's clock jumps ahead before any entry is ordered, and stays ahead of all others.
-    world.jump_clock(Party::Node(leader), HOUR);
+    world.clocks_mut().jump(Party::Node(leader), HOUR);
     let leader = world.elect();
     assert_eq!(call(&mut world, 1, Add(1, 1)), 1);
     let new = depose(&mut world, leader);
     assert_eq!(call(&mut world, 0, Add(1, 1)), 2);
-    let rule = world.lose_when(|flight| flight.what == "response" && flight.to == Party::Client(0));
+    let rule = world.network_mut().lose_when(|flight| flight.what == "response" && flight.to == Party::Client(0));
     begin(&mut world, 0, Add(1, 1));
     world.run_for(650 * SECOND);
     assert_eq!(call(&mut world, 1, Get(1)), 3);
-    world.remove_rule(rule);
+    world.network_mut().remove_rule(rule);
     assert_eq!(drain(&mut world, 0, 1)[0].outcome, Outcome::Expired);
     assert_eq!(call(&mut world, 1, Get(1)), 3, "the retransmitted write was not executed again");
     assert!(world.node(new).is_some());
@@ -108,8 +108,8 @@ fn log_time_never_goes_back_when_clocks_restart_at_zero() {
         expected += 1;
         assert_eq!(call(&mut world, 0, Add(1, 1)), expected);
         let before = log_time(&world, leader);
-        world.kill(leader);
-        world.start(leader);
+        world.node_mut(leader).kill();
+        world.node_mut(leader).start();
         assert!(world.local_now(Party::Node(leader)).since(r2p2::Instant::ZERO) < MS);
         let new = world.elect();
         expected += 1;
@@ -158,7 +158,7 @@ fn every_operation_ends_once_although_clocks_jump() {
                 begin(&mut world, 0, Add(1, 1));
             }
             world.run_for(25 * US);
-            world.jump_clock(party, by);
+            world.clocks_mut().jump(party, by);
             drain(&mut world, 0, 20);
         }
         assert_eq!(call(&mut world, 0, Get(1)), 80, "{by:?}");
@@ -173,7 +173,7 @@ fn every_operation_ends_once_although_clocks_jump() {
 fn a_leader_whose_clock_stands_still_is_replaced() {
     let mut world = cluster(3, |_| {});
     let leader = world.elect();
-    world.set_clock_back(Party::Node(leader), 60 * SECOND);
+    world.clocks_mut().set_back(Party::Node(leader), 60 * SECOND);
     let shown = world.local_now(Party::Node(leader));
     let replaced = world.run_until(5 * SECOND, |world| world.leader() != Some(leader));
     assert!(replaced, "a leader that sends no heartbeats must be replaced");
@@ -183,7 +183,7 @@ fn a_leader_whose_clock_stands_still_is_replaced() {
     let replies: u64 = drain(&mut world, 0, 10).iter().map(value).max().unwrap();
     assert_eq!(replies, 10);
     assert_eq!(world.local_now(Party::Node(leader)), shown);
-    assert_eq!(world.faults().clock_stalls, 1);
+    assert_eq!(world.observer().faults().clock_stalls, 1);
     world.run_for(61 * SECOND);
     assert!(world.local_now(Party::Node(leader)) > shown);
     converge(&mut world);
@@ -197,12 +197,12 @@ fn a_client_with_a_slow_clock_retransmits_less_often() {
         let mut world = cluster(3, |_| {});
         world.elect();
         call(&mut world, 0, Add(1, 1));
-        world.set_drift(Party::Client(0), ppm);
-        world.lose_when(|flight| flight.what == "response");
+        world.clocks_mut().set_drift(Party::Client(0), ppm);
+        world.network_mut().lose_when(|flight| flight.what == "response");
         begin(&mut world, 0, Add(1, 1));
-        let sent = world.faults().cut;
+        let sent = world.observer().faults().cut;
         world.run_for(2 * SECOND);
-        (world.faults().cut - sent, world.client(0).outstanding())
+        (world.observer().faults().cut - sent, world.client(0).outstanding())
     };
     let ((even, _), (slow, outstanding)) = (copies(0), copies(-500_000));
     assert!(slow < even, "{slow} answers lost instead of {even}");

@@ -14,7 +14,7 @@ use simulator::world::{DiskConfig, DiskFault};
 fn restart_all(world: &mut Cluster, nodes: u16) {
     for id in 1..=nodes {
         if world.node(id).is_none() {
-            world.start(id);
+            world.node_mut(id).start();
         }
     }
 }
@@ -29,7 +29,7 @@ fn state_survives_a_restart_of_all_nodes_in_every_size_and_mode() {
                 assert_eq!(call(&mut world, 0, Add(1, 1)), n);
             }
             for id in 1..=nodes {
-                world.kill(id);
+                world.node_mut(id).kill();
             }
             restart_all(&mut world, nodes);
             assert_eq!(call(&mut world, 0, Add(1, 1)), 11, "{nodes} nodes, {mode:?}");
@@ -57,7 +57,7 @@ fn no_write_is_lost_when_all_nodes_die_at_once() {
                 world.run_for(Duration::from_micros(200 + 37 * round));
             }
             for id in 1..=3 {
-                world.kill(id);
+                world.node_mut(id).kill();
             }
             world.run_for(3 * MS);
             restart_all(&mut world, 3);
@@ -110,15 +110,15 @@ fn a_vote_survives_a_crash() {
         let mut world = durable(seed, 5, |_| {});
         // No node hears a leader for long. So there is one election after another, and voters die
         // during them.
-        world.lose_when(|flight| matches!(flight.what, "append" | "heartbeat"));
+        world.network_mut().lose_when(|flight| matches!(flight.what, "append" | "heartbeat"));
         for round in 0..20u16 {
             world.run_for(17 * MS);
             let victim = round % 5 + 1;
-            world.kill(victim);
+            world.node_mut(victim).kill();
             world.run_for(MS);
-            world.start(victim);
+            world.node_mut(victim).start();
         }
-        world.heal();
+        world.network_mut().heal();
         world.elect();
         assert_eq!(call(&mut world, 0, Add(1, 1)), 1);
         converge(&mut world);
@@ -132,13 +132,13 @@ fn a_node_with_a_full_disk_stops_with_the_reason_and_the_group_continues() {
         let leader = world.elect();
         let victim = if victim_leads { leader } else { leader % 3 + 1 };
         call(&mut world, 0, Add(1, 1));
-        world.set_disk_fault(victim, Some(DiskFault::Full));
+        world.disk_mut(victim).set_fault(Some(DiskFault::Full));
         assert_eq!(call(&mut world, 0, Add(1, 1)), 2);
         assert_eq!(call(&mut world, 0, Add(1, 1)), 3);
         let reason = world.host(victim).stopped().expect("a node with a full disk stops");
         assert!(matches!(reason, StopReason::Storage(_)) && reason.to_string().contains("full"), "{reason}");
-        world.set_disk_fault(victim, None);
-        world.start(victim);
+        world.disk_mut(victim).set_fault(None);
+        world.node_mut(victim).start();
         assert_eq!(call(&mut world, 0, Add(1, 1)), 4);
         converge(&mut world);
         assert_eq!(world.running().len(), 3);
@@ -151,13 +151,13 @@ fn a_majority_with_broken_disks_stops_the_group_without_losing_writes() {
     world.elect();
     call(&mut world, 0, Add(1, 1));
     for id in 1..=2 {
-        world.set_disk_fault(id, Some(DiskFault::Broken));
+        world.disk_mut(id).set_fault(Some(DiskFault::Broken));
     }
     begin(&mut world, 0, Add(1, 1));
     world.run_for(500 * MS);
-    assert!(world.completions(0).is_empty(), "one node of three cannot commit");
+    assert!(world.client_mut(0).take_completions().is_empty(), "one node of three cannot commit");
     for id in 1..=2 {
-        world.set_disk_fault(id, None);
+        world.disk_mut(id).set_fault(None);
     }
     restart_all(&mut world, 3);
     assert_eq!(value(&drain(&mut world, 0, 1)[0]), 2);
@@ -172,9 +172,9 @@ fn a_replaced_disk_is_refused() {
     let leader = world.elect();
     let victim = leader % 3 + 1;
     call(&mut world, 0, Add(1, 1));
-    world.kill(victim);
-    world.replace_disk(victim);
-    world.start(victim);
+    world.node_mut(victim).kill();
+    world.disk_mut(victim).replace();
+    world.node_mut(victim).start();
     assert!(world.run_until(2 * SECOND, |world| world.host(victim).stopped().is_some()));
     assert!(matches!(world.host(victim).stopped(), Some(StopReason::OtherProcess { .. })));
     assert_eq!(call(&mut world, 0, Add(1, 1)), 2);
@@ -192,12 +192,12 @@ fn a_restarted_node_executes_its_log_without_answering() {
     }
     converge(&mut world);
     for id in 1..=3 {
-        world.kill(id);
+        world.node_mut(id).kill();
     }
     restart_all(&mut world, 3);
     let replies = std::rc::Rc::new(std::cell::Cell::new(0));
     let seen = std::rc::Rc::clone(&replies);
-    world.lose_when(move |flight| {
+    world.network_mut().lose_when(move |flight| {
         if flight.what == "response" && flight.to == Party::Client(0) {
             seen.set(seen.get() + 1);
         }
@@ -216,7 +216,7 @@ fn a_restarted_node_executes_its_log_without_answering() {
 fn slow_disks_cause_no_elections() {
     let mut world = durable(1, 3, |config| config.client.give_up = 1000 * SECOND);
     let leader = world.elect();
-    world.set_disks(DiskConfig { latency: 60 * MS, jitter: 40 * MS });
+    world.cluster_mut().set_disks(DiskConfig { latency: 60 * MS, jitter: 40 * MS });
     let term = term_of(&world, leader);
     for n in 1..=10 {
         assert_eq!(call(&mut world, 0, Add(1, 1)), n);
@@ -283,13 +283,13 @@ fn a_follower_whose_disk_hangs_keeps_to_its_memory_limits() {
         body
     };
     for _ in 0..30 {
-        world.submit(0, Kind::Write, large(1));
+        world.client_mut(0).submit(Kind::Write, large(1));
         drain(&mut world, 0, 1);
     }
     world.host_mut(hangs).volume_mut().set_speed(DiskConfig { latency: 10_000 * SECOND, jitter: Duration::ZERO });
     let mut most = 0;
     for _ in 0..200 {
-        world.submit(0, Kind::Write, large(1));
+        world.client_mut(0).submit(Kind::Write, large(1));
         drain(&mut world, 0, 1);
         most = most.max(world.node(hangs).unwrap().consensus().log().bytes());
     }

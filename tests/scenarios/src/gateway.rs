@@ -23,14 +23,14 @@ fn answered(world: &mut Cluster, clients: usize, each: u64) -> u64 {
     for _ in 0..each {
         for client in 0..clients {
             let request = Add(1, 1);
-            world.submit(client, kind_of(request), request.encode());
+            world.client_mut(client).submit(kind_of(request), request.encode());
         }
     }
     let mut sum = 0;
     let total = each * clients as u64;
     world.run_until(20 * SECOND, |world| {
         for client in 0..clients {
-            let ended = world.completions(client);
+            let ended = world.client_mut(client).take_completions();
             sum += ended.iter().filter(|(_, ended)| matches!(ended.outcome, Outcome::Ok(_))).count() as u64;
         }
         sum >= total
@@ -70,7 +70,7 @@ fn without_feedback_credits_return_at_the_deadline() {
         config.gateway.as_mut().unwrap().credit_deadline = 20 * MS;
     });
     world.elect();
-    world.lose_when(|flight| flight.what == "feedback");
+    world.network_mut().lose_when(|flight| flight.what == "feedback");
     assert_eq!(answered(&mut world, 1, 20), 20);
     world.run_for(100 * MS);
     let gateway = world.gateway().unwrap();
@@ -83,9 +83,9 @@ fn clients_bypass_a_dead_gateway() {
     let mut world = behind_a_gateway(4, 1024, |_| {});
     world.elect();
     assert_eq!(answered(&mut world, 1, 5), 5);
-    world.kill_gateway();
+    world.gateway_mut().kill();
     assert_eq!(answered(&mut world, 1, 5), 5);
-    world.start_gateway();
+    world.gateway_mut().start();
     assert_eq!(answered(&mut world, 1, 5), 5);
     assert_eq!(call(&mut world, 0, Get(1)), 15);
 }
@@ -96,12 +96,12 @@ fn credits_held_by_a_dead_replier_return() {
     let leader = world.elect();
     assert_eq!(answered(&mut world, 4, 5), 20);
     let victim = (1..=3).find(|id| *id != leader).unwrap();
-    world.lose_when(move |flight| flight.from == Party::Node(victim) && flight.what == "feedback");
+    world.network_mut().lose_when(move |flight| flight.from == Party::Node(victim) && flight.what == "feedback");
     for client in 0..4 {
-        world.submit(client, kind_of(Add(1, 1)), Add(1, 1).encode());
+        world.client_mut(client).submit(kind_of(Add(1, 1)), Add(1, 1).encode());
     }
     world.run_for(50 * US);
-    world.kill(victim);
+    world.node_mut(victim).kill();
     assert!(answered(&mut world, 4, 20) >= 80, "operations submitted before the node died are answered too");
     world.run_for(2 * SECOND);
     assert_eq!(world.gateway().unwrap().in_flight(), 0);

@@ -69,7 +69,7 @@ fn run(seed: u64) {
     let mut world = world(rng, seed);
     let seen = Seen::default();
     let heard = Rc::clone(&seen);
-    world.lose_when(move |flight| {
+    world.network_mut().lose_when(move |flight| {
         let is_internal = flight.packet.get(2).is_some_and(|kind| kind >> 4 == 7);
         if let (Some(from), Some(to)) = (address(flight.from, is_internal), address(flight.to, is_internal)) {
             let mut heard = heard.borrow_mut();
@@ -85,18 +85,18 @@ fn run(seed: u64) {
         // Without these there would be no votes, snapshots or changes of the membership to mutate.
         let node = rng.random_range(1..=world.hosts());
         match rng.random_range(0..150) {
-            0 => _ = world.request_transfer(None),
-            1 => _ = world.take_snapshot(node),
-            2 => world.isolate(node, &[]),
-            3..=5 => world.reconnect(),
-            6 if step > 300 => _ = world.remove(node),
+            0 => _ = world.cluster_mut().request_transfer(None),
+            1 => _ = world.node_mut(node).take_snapshot(),
+            2 => world.network_mut().isolate(node, &[]),
+            3..=5 => world.network_mut().reconnect(),
+            6 if step > 300 => _ = world.cluster_mut().remove(node),
             _ => {}
         }
         if step % 3 == 0 {
             for client in 0..3 {
-                _ = world.try_submit(client, Kind::Write, Request::Add(rng.random_range(0..5), 1).encode());
-                _ = world.try_submit(client, Kind::Read, Request::Get(1).encode());
-                world.completions(client);
+                _ = world.client_mut(client).try_submit(Kind::Write, Request::Add(rng.random_range(0..5), 1).encode());
+                _ = world.client_mut(client).try_submit(Kind::Read, Request::Get(1).encode());
+                world.client_mut(client).take_completions();
             }
         }
         for _ in 0..4 {
@@ -108,10 +108,10 @@ fn run(seed: u64) {
             let oldest = if rng.random_bool(0.8) { seen.len().saturating_sub(60) } else { 0 };
             let (from, to, packet) = &seen[rng.random_range(oldest..seen.len())];
             let other = &seen[rng.random_range(0..seen.len())].2;
-            world.send_raw(*from, *to, mutate(rng, packet, other));
+            world.network_mut().send_raw(*from, *to, mutate(rng, packet, other));
         }
         world.run_for(Duration::from_micros(rng.random_range(10..1500)));
-        if world.violation().is_some() || world.running().is_empty() {
+        if world.observer().violation().is_some() || world.running().is_empty() {
             return;
         }
     }

@@ -52,7 +52,7 @@ fn a_slow_link_delays_long_requests() {
         let mut body = Request::Add(1, 1).encode().to_vec();
         body.resize(len, 0);
         let before = world.now();
-        world.submit(0, Kind::Write, body);
+        world.client_mut(0).submit(Kind::Write, body);
         drain(world, 0, 1);
         world.now().since(before)
     };
@@ -62,7 +62,7 @@ fn a_slow_link_delays_long_requests() {
     // receiver's link.
     assert!(long > short + 800 * US, "{short:?} and {long:?}");
     assert!(long < short + 2 * 800 * US, "{short:?} and {long:?}");
-    assert_eq!(world.faults().overflowed, 0);
+    assert_eq!(world.observer().faults().overflowed, 0);
     converge(&mut world);
 }
 
@@ -76,9 +76,13 @@ fn a_burst_overflows_a_short_queue_and_ends_all_the_same() {
     });
     world.elect();
     burst(&mut world, 500);
-    assert!(world.faults().overflowed > 0);
-    assert_eq!(world.faults().lost + world.faults().cut, 0, "what found no room is a loss of its own kind");
-    assert_eq!(world.transit().lost(), world.faults().overflowed);
+    assert!(world.observer().faults().overflowed > 0);
+    assert_eq!(
+        world.observer().faults().lost + world.observer().faults().cut,
+        0,
+        "what found no room is a loss of its own kind"
+    );
+    assert_eq!(world.network().lost(), world.observer().faults().overflowed);
     converge(&mut world);
 }
 
@@ -94,9 +98,9 @@ fn overload_fills_the_sockets_of_slow_nodes() {
     let leader = world.elect();
     let term = term_of(&world, leader);
     burst(&mut world, 1);
-    assert_eq!(world.faults().overflowed, 0);
+    assert_eq!(world.observer().faults().overflowed, 0);
     burst(&mut world, 1000);
-    assert!(world.faults().overflowed > 0);
+    assert!(world.observer().faults().overflowed > 0);
     assert_eq!(term_of(&world, leader), term, "overload by clients causes no election");
     converge(&mut world);
 }
@@ -122,13 +126,13 @@ fn a_paused_nodes_sockets_fill_up() {
     let mut world = cluster(3, |config| config.network.socket_max = 16 << 10);
     let leader = world.elect();
     let paused = (1..=3).find(|id| *id != leader).unwrap();
-    world.pause(paused);
+    world.node_mut(paused).pause();
     for _ in 0..5 {
         burst(&mut world, 30);
     }
-    let overflowed = world.faults().overflowed;
+    let overflowed = world.observer().faults().overflowed;
     assert!(overflowed > 0);
-    world.resume(paused);
+    world.node_mut(paused).resume();
     converge(&mut world);
     assert_eq!(world.node(paused).unwrap().applied(), last(&world, leader));
 }
@@ -158,7 +162,7 @@ fn every_kind_of_latency_is_survived() {
             world.elect();
             burst(&mut world, 200);
             converge(&mut world);
-            assert_eq!(world.transit().lost(), 0, "{network}");
+            assert_eq!(world.network().lost(), 0, "{network}");
         }
     }
 }

@@ -39,7 +39,7 @@ fn nodes_share_the_replies_evenly_and_each_read_runs_once() {
     while tickets < operations {
         for _ in 0..30 {
             let request = if tickets % 2 == 0 { Get(1) } else { Add(1, 1) };
-            world.submit(0, kind_of(request), request.encode());
+            world.client_mut(0).submit(kind_of(request), request.encode());
             tickets += 1;
         }
         world.run_for(2 * MS);
@@ -82,9 +82,9 @@ fn a_stopping_leader_transfers_leadership_without_an_election_timeout() {
         }
         begin(&mut world, 0, Add(1, 1));
         let began = world.now();
-        assert!(world.resign(leader));
+        assert!(world.node_mut(leader).resign());
         let follower = leader % nodes + 1;
-        assert!(!world.resign(follower), "only a leader can resign");
+        assert!(!world.node_mut(follower).resign(), "only a leader can resign");
         let over = world.run_until(SECOND, |world| world.leader().is_some_and(|now| now != leader));
         assert!(over, "{nodes} nodes");
         assert_eq!(value(&drain(&mut world, 0, 1)[0]), 21);
@@ -136,7 +136,7 @@ fn no_write_is_lost_when_the_leader_is_killed() {
             }
             world.run_for(50 * US);
             if round == 30 {
-                world.kill(leader);
+                world.node_mut(leader).kill();
             }
         }
         let mut replies = Vec::new();
@@ -156,7 +156,7 @@ fn without_a_majority_outcomes_are_unknown() {
     let leader = world.elect();
     assert_eq!(call(&mut world, 0, Add(1, 1)), 1);
     for id in (1..=3).filter(|id| *id != leader) {
-        world.kill(id);
+        world.node_mut(id).kill();
     }
     begin(&mut world, 0, Get(1));
     begin(&mut world, 0, Add(1, 1));
@@ -171,9 +171,9 @@ fn a_second_process_with_the_identity_of_a_member_is_refused_and_says_why() {
     let leader = world.elect();
     call(&mut world, 0, Add(1, 1));
     let victim = (1..=3).find(|id| *id != leader).unwrap();
-    world.kill(victim);
+    world.node_mut(victim).kill();
     world.run_for(50 * MS);
-    world.start(victim);
+    world.node_mut(victim).start();
     assert!(world.run_until(2 * SECOND, |world| world.host(victim).stopped().is_some()));
     let reason = world.host(victim).stopped().unwrap().to_string();
     assert!(reason.contains("lacks the votes"), "{reason}");
@@ -185,13 +185,13 @@ fn a_node_that_needs_a_snapshot_is_reported_and_gets_no_replies_to_send() {
     let mut world = cluster(3, |config| config.node.limits.retention.entries_max = 50);
     let leader = world.elect();
     let lagging = (1..=3).find(|id| *id != leader).unwrap();
-    world.isolate(lagging, &[]);
+    world.network_mut().isolate(lagging, &[]);
     for round in 1..=200 {
         assert_eq!(call(&mut world, 0, Add(1, 1)), round);
     }
-    world.heal();
+    world.network_mut().heal();
     // The node never learns that it is behind, so it asks for no snapshot.
-    world.lose_when(|flight| flight.what == "behind");
+    world.network_mut().lose_when(|flight| flight.what == "behind");
     world.run_for(500 * MS);
     let leader = world.leader().unwrap();
     let status = world.node(leader).unwrap().status(world.now());
@@ -206,11 +206,11 @@ fn a_node_catches_up_from_the_leaders_log_under_load() {
     let mut world = cluster(3, |_| {});
     let leader = world.elect();
     let lagging = (1..=3).find(|id| *id != leader).unwrap();
-    world.isolate(lagging, &[]);
+    world.network_mut().isolate(lagging, &[]);
     for round in 1..=500 {
         assert_eq!(call(&mut world, 0, Add(1, 1)), round);
     }
-    world.heal();
+    world.network_mut().heal();
     for round in 501..=600 {
         assert_eq!(call(&mut world, 0, Add(1, 1)), round);
     }
@@ -226,7 +226,7 @@ fn multi_packet_requests_survive_loss_and_reordering() {
     for round in 1..=30 {
         let mut body = Add(1, 1).encode().to_vec();
         body.resize(20_000, 0xa5);
-        world.submit(0, Kind::Write, body);
+        world.client_mut(0).submit(Kind::Write, body);
         assert_eq!(value(&drain(&mut world, 0, 1)[0]), round);
     }
     converge(&mut world);
@@ -242,7 +242,7 @@ fn a_request_longer_than_the_limit_is_refused() {
     for (len, fits) in [(3000, true), (3001, false)] {
         let mut body = Add(1, 1).encode().to_vec();
         body.resize(len, 0);
-        world.submit(0, Kind::Write, body);
+        world.client_mut(0).submit(Kind::Write, body);
         let outcome = drain(&mut world, 0, 1).remove(0).outcome;
         match outcome {
             Outcome::Ok(_) => assert!(fits, "{len}"),
@@ -265,9 +265,9 @@ fn a_sessionless_client_is_answered_once_in_the_c_format() {
         let mut packet = vec![0xcc, 8, policy, 0xc0, 0xab, 0xcd, 0, 1];
         packet.extend_from_slice(&request.encode());
         // A copy of a write is not a second request. A copy of a read is (protocol.md §3.3).
-        (0..copies).for_each(|_| world.send_raw_to_group(me, packet.clone().into()));
+        (0..copies).for_each(|_| world.network_mut().send_raw_to_group(me, packet.clone().into()));
         world.run_for(50 * MS);
-        let answers = world.mailbox(me);
+        let answers = world.network_mut().mailbox(me);
         assert_eq!(answers.len(), 1, "{answers:?}");
         assert_eq!(answers[0][..8], [0xcc, 8, 0x11, 0xc0, 0xab, 0xcd, 0, 1]);
         assert_eq!(decode_reply(&answers[0][8..]), Some(7));
@@ -285,18 +285,18 @@ fn only_the_leader_sends_an_ack_for_a_sessionless_multi_packet_request() {
     body.resize(2000, 0);
     let mut first = vec![0xcc, 8, 2, 0x80, 0, 9, 0, 3];
     first.extend_from_slice(&body[..14]);
-    world.send_raw_to_group(me, first.into());
+    world.network_mut().send_raw_to_group(me, first.into());
     world.run_for(MS);
-    let acks = world.mailbox(me);
+    let acks = world.network_mut().mailbox(me);
     assert_eq!(acks.len(), 1, "a second ACK aborts the C client");
     assert_eq!(acks[0][..], [&[0xcc, 8, 0x31, 0xc0, 0, 9, 0, 1][..], b"ACK"].concat());
     for (order, last, range) in [(1, 0, 14..1478), (2, 0x40, 1478..2000)] {
         let mut packet = vec![0xcc, 8, 2, last, 0, 9, 0, order];
         packet.extend_from_slice(&body[range]);
-        world.send_raw(me, simulator::world::request_address(leader), packet.into());
+        world.network_mut().send_raw(me, simulator::world::request_address(leader), packet.into());
     }
     world.run_for(50 * MS);
-    let replies = world.mailbox(me);
+    let replies = world.network_mut().mailbox(me);
     assert_eq!(replies.len(), 1);
     assert_eq!(decode_reply(&replies[0][8..]), Some(7));
     converge(&mut world);
@@ -311,11 +311,11 @@ fn the_same_seed_gives_the_same_trace() {
             begin(&mut world, 0, Add(1, 1));
             world.run_for(200 * US);
             if round == 25 {
-                world.kill(leader);
+                world.node_mut(leader).kill();
             }
         }
         drain(&mut world, 0, 50);
-        (world.transit().trace(), world.transit().delivered(), world.now())
+        (world.network().trace(), world.network().delivered(), world.now())
     };
     assert_eq!(run(1), run(1));
     assert_ne!(run(1), run(2));

@@ -237,7 +237,7 @@ fn scene() -> Scene {
     // Let the datagrams in flight arrive before the period in view begins.
     world.run_for(MS);
     let from = world.now().as_nanos();
-    world.set_network(NetworkConfig { loss: 0.33, ..NetworkConfig::default() });
+    world.network_mut().set_config(NetworkConfig { loss: 0.33, ..NetworkConfig::default() });
     for client in [0, 1] {
         for _ in 0..10 {
             begin(&mut world, client, Request::Add(1, 1));
@@ -245,14 +245,14 @@ fn scene() -> Scene {
     }
     world.run_for(4 * MS);
     let killed_at = world.now().as_nanos();
-    world.kill(crashed);
+    world.node_mut(crashed).kill();
     let elected = world.run_until(2 * SECOND, |world| world.leader().is_some());
     assert!(elected && world.leader() != Some(crashed));
     world.run_for(20 * MS);
     let to = world.now().as_nanos();
-    world.set_network(NetworkConfig::default());
+    world.network_mut().set_config(NetworkConfig::default());
     for client in [0, 1] {
-        let open = 10 - world.completions(client).len();
+        let open = 10 - world.client_mut(client).take_completions().len();
         drain(&mut world, client, open);
     }
     let recording = world.take_recording().expect("the configuration asks for a recording");

@@ -37,9 +37,9 @@ fn a_restarted_node_answers_entries_that_replace_its_uncommitted_ones() {
     // Isolate the leader with one client: the entries it orders are on its own disk only.
     let before = world.node(old).unwrap().consensus().log().last();
     for id in (1..=3).filter(|id| *id != old) {
-        world.block(Party::Node(old), Party::Node(id));
-        world.block(Party::Node(id), Party::Node(old));
-        world.block(Party::Client(1), Party::Node(id));
+        world.network_mut().block(Party::Node(old), Party::Node(id));
+        world.network_mut().block(Party::Node(id), Party::Node(old));
+        world.network_mut().block(Party::Client(1), Party::Node(id));
     }
     let lost: Vec<_> = (0..30).map(|_| begin(&mut world, 1, Add(2, 1))).collect();
     world.run_for(2 * MS);
@@ -47,21 +47,21 @@ fn a_restarted_node_answers_entries_that_replace_its_uncommitted_ones() {
         world.node(old).unwrap().consensus().persisted() >= before + 20,
         "the entries are on the old leader's disk"
     );
-    world.kill(old);
+    world.node_mut(old).kill();
     for ticket in lost {
-        world.cancel(1, ticket);
+        world.client_mut(1).cancel(ticket);
     }
-    world.heal();
+    world.network_mut().heal();
     world.elect();
     let replies = Rc::new(Cell::new(0));
     let seen = Rc::clone(&replies);
-    world.lose_when(move |flight| {
+    world.network_mut().lose_when(move |flight| {
         if flight.what == "response" && flight.from == Party::Node(old) {
             seen.set(seen.get() + 1);
         }
         false
     });
-    world.start(old);
+    world.node_mut(old).start();
     world.run_for(10 * MS);
     for _ in 0..20 {
         begin(&mut world, 0, Add(1, 1));
@@ -94,10 +94,10 @@ fn a_group_of_one_orders_nothing_before_its_term_is_on_disk() {
         let ticket = begin(&mut world, 0, Add(1, 1));
         assert!(world.run_until(SECOND, |world| world.leader().is_some()));
         world.run_for(4 * MS);
-        world.cancel(0, ticket);
-        world.completions(0);
-        world.kill(1);
-        world.start(1);
+        world.client_mut(0).cancel(ticket);
+        world.client_mut(0).take_completions();
+        world.node_mut(1).kill();
+        world.node_mut(1).start();
         call(&mut world, 0, Add(2, 1));
     }
 }
@@ -111,11 +111,11 @@ fn slow_disks_do_not_prevent_elections() {
             let mut world = durable(seed, nodes, |_| {});
             let leader = world.elect();
             call(&mut world, 0, Add(1, 1));
-            world.set_disks(DiskConfig { latency: Duration::from_millis(millis), jitter: MS });
-            world.kill(leader);
+            world.cluster_mut().set_disks(DiskConfig { latency: Duration::from_millis(millis), jitter: MS });
+            world.node_mut(leader).kill();
             let elected = world.run_until(20 * SECOND, |world| world.leader().is_some());
             assert!(elected, "{nodes} nodes, {millis} ms: {world:?}");
-            world.start(leader);
+            world.node_mut(leader).start();
             assert_eq!(call(&mut world, 0, Add(1, 1)), 2);
             converge(&mut world);
         }
@@ -135,8 +135,8 @@ fn a_restarted_follower_of_an_idle_leader_executes_its_log() {
         converge(&mut world);
         let term = term_of(&world, leader);
         let follower = leader % nodes + 1;
-        world.kill(follower);
-        world.start(follower);
+        world.node_mut(follower).kill();
+        world.node_mut(follower).start();
         converge(&mut world);
         let last = world.node(leader).unwrap().consensus().log().last();
         assert_eq!(world.node(follower).unwrap().applied(), last);

@@ -59,8 +59,8 @@ fn a_durable_node_takes_snapshots_and_restarts_from_the_newest() {
     }
     let follower = leader % 3 + 1;
     let applied = world.node(follower).unwrap().applied();
-    world.kill(follower);
-    world.start(follower);
+    world.node_mut(follower).kill();
+    world.node_mut(follower).start();
     let node = world.node(follower).unwrap();
     assert!(
         node.applied() > 100 && node.applied() <= applied,
@@ -80,10 +80,10 @@ fn a_group_that_loses_power_continues_from_snapshots() {
             fill(&mut world, 0, 70);
             assert_eq!(call(&mut world, 1, Add(1, 1)), round);
             for id in 1..=3 {
-                world.kill(id);
+                world.node_mut(id).kill();
             }
             for id in 1..=3 {
-                world.start(id);
+                world.node_mut(id).start();
             }
             world.elect();
         }
@@ -98,7 +98,7 @@ fn a_group_that_loses_power_continues_from_snapshots() {
 
 /// Isolates a node while the rest of the group orders more entries than it keeps in its log.
 fn leave_behind(world: &mut Cluster, id: u16) {
-    world.isolate(id, &[]);
+    world.network_mut().isolate(id, &[]);
     fill(world, 0, 300);
 }
 
@@ -114,7 +114,7 @@ fn a_node_far_behind_catches_up_with_a_snapshot_from_a_follower() {
             let leader = world.elect();
             let behind = leader % 3 + 1;
             leave_behind(&mut world, behind);
-            world.heal();
+            world.network_mut().heal();
             converge(&mut world);
             let leader = world.leader().unwrap();
             assert_eq!(counters(&world, behind).snapshots_installed, 1, "{:?}", counters(&world, behind));
@@ -148,11 +148,11 @@ fn a_node_catches_up_under_load_on_a_lossy_network() {
         let leader = world.elect();
         let behind = leader % 5 + 1;
         leave_behind(&mut world, behind);
-        world.heal();
+        world.network_mut().heal();
         // Keep 20 operations in flight, so that the log grows while the node catches up.
         let mut outstanding = 0;
         let caught_up = world.run_until(20 * SECOND, |world| {
-            outstanding -= world.completions(1).len();
+            outstanding -= world.client_mut(1).take_completions().len();
             while outstanding < 20 {
                 begin(world, 1, Add(1, 1));
                 outstanding += 1;
@@ -161,7 +161,7 @@ fn a_node_catches_up_under_load_on_a_lossy_network() {
             counters(world, behind).snapshots_installed > 0 && world.node(behind).unwrap().applied() + 200 > last
         });
         assert!(caught_up, "seed {seed}: {world:?} {:?}", counters(&world, behind));
-        world.set_network(simulator::NetworkConfig::default());
+        world.network_mut().set_config(simulator::NetworkConfig::default());
         converge(&mut world);
     }
 }
@@ -174,10 +174,10 @@ fn a_snapshot_transfer_continues_from_another_node_if_its_source_dies() {
     leave_behind(&mut world, behind);
     fill(&mut world, 0, 2000);
     converge_except(&mut world, behind);
-    world.heal();
+    world.network_mut().heal();
     let source = Rc::new(Cell::new(0));
     let seen = Rc::clone(&source);
-    world.lose_when(move |flight| {
+    world.network_mut().lose_when(move |flight| {
         if let (Party::Node(from), "snapshot_chunk", Party::Node(to)) = (flight.from, flight.what, flight.to)
             && to == behind
         {
@@ -188,11 +188,11 @@ fn a_snapshot_transfer_continues_from_another_node_if_its_source_dies() {
     assert!(world.run_until(5 * SECOND, |world| counters(world, behind).snapshot_chunks_received > 2));
     let source = source.get();
     assert_eq!(counters(&world, behind).snapshots_received, 0, "the transfer is still incomplete");
-    world.kill(source);
+    world.node_mut(source).kill();
     let done = |world: &mut Cluster| counters(world, behind).snapshots_installed == 1;
     assert!(world.run_until(10 * SECOND, done), "{:?}", counters(&world, behind));
     assert!(counters(&world, behind).snapshot_sources_changed > 0, "{:?}", counters(&world, behind));
-    world.start(source);
+    world.node_mut(source).start();
     converge(&mut world);
 }
 
@@ -203,15 +203,15 @@ fn a_receiver_that_crashes_at_any_point_of_a_transfer_catches_up_after_a_restart
         let leader = world.elect();
         let behind = leader % 3 + 1;
         leave_behind(&mut world, behind);
-        world.heal();
+        world.network_mut().heal();
         assert!(world.run_until(5 * SECOND, |world| counters(world, behind).snapshot_chunks_received > 0));
         world.host_mut(behind).crash_after(outputs);
         world.run_for(20 * MS);
         if world.node(behind).is_some() {
             world.host_mut(behind).spare();
-            world.kill(behind);
+            world.node_mut(behind).kill();
         }
-        world.start(behind);
+        world.node_mut(behind).start();
         converge(&mut world);
         assert_eq!(call(&mut world, 0, Add(1000, 1)), 2);
         converge(&mut world);
@@ -226,13 +226,13 @@ fn a_snapshot_transfer_survives_changes_of_the_leader() {
         let behind = leader % 5 + 1;
         leave_behind(&mut world, behind);
         fill(&mut world, 0, 1000);
-        world.heal();
+        world.network_mut().heal();
         assert!(world.run_until(5 * SECOND, |world| counters(world, behind).snapshot_chunks_received > 0));
         for _ in 0..3 {
             let Some(leader) = world.leader() else { break };
-            world.kill(leader);
+            world.node_mut(leader).kill();
             world.run_for(2 * MS);
-            world.start(leader);
+            world.node_mut(leader).start();
             world.elect();
         }
         converge(&mut world);
@@ -258,18 +258,18 @@ fn sessions_survive_snapshots() {
     world.elect();
     assert_eq!(call(&mut world, 1, Add(7, 1)), 1);
     // The reply is lost. Afterwards only the snapshots contain the session.
-    world.lose_when(|flight| flight.what == "response" && flight.to == Party::Client(1));
+    world.network_mut().lose_when(|flight| flight.what == "response" && flight.to == Party::Client(1));
     let ticket = begin(&mut world, 1, Add(7, 1));
     world.run_for(20 * MS);
     fill(&mut world, 0, 200);
     for id in 1..=3 {
-        world.kill(id);
+        world.node_mut(id).kill();
     }
     for id in 1..=3 {
-        world.start(id);
+        world.node_mut(id).start();
     }
     world.elect();
-    world.heal();
+    world.network_mut().heal();
     let completions = drain(&mut world, 1, 1);
     assert_eq!(value(&completions[0]), 2, "{ticket:?}");
     assert_eq!(call(&mut world, 1, Get(7)), 2);
@@ -296,7 +296,7 @@ fn sessionless_requests_are_remembered_across_snapshots() {
     let packets = head.packets(&Add(5, 1).encode(), 1472).unwrap();
     let send = |world: &mut Cluster| {
         for id in 1..=3 {
-            world.send_raw(from, request_address(id), packets[0].clone());
+            world.network_mut().send_raw(from, request_address(id), packets[0].clone());
         }
         world.run_for(5 * MS);
     };
@@ -305,10 +305,10 @@ fn sessionless_requests_are_remembered_across_snapshots() {
     converge(&mut world);
     assert_eq!(world.service::<Registers>(1).value(5), 1);
     for id in 1..=3 {
-        world.kill(id);
+        world.node_mut(id).kill();
     }
     for id in 1..=3 {
-        world.start(id);
+        world.node_mut(id).start();
         assert!(world.node(id).unwrap().consensus().log().first() > 100, "the request's entry has left the log");
     }
     world.elect();
@@ -325,16 +325,16 @@ fn a_snapshot_that_failed_for_lack_of_room_can_be_taken_later() {
     let leader = world.elect();
     fill(&mut world, 0, 30);
     world.host_mut(leader).volume_mut().set_snapshot_store_full(true);
-    assert!(world.take_snapshot(leader));
+    assert!(world.node_mut(leader).take_snapshot());
     world.run_for(20 * MS);
     let node = world.node(leader).unwrap();
     assert_eq!((node.counters().snapshots_out_of_space, node.snapshots().count()), (1, 0));
     assert_eq!(call(&mut world, 0, Add(1000, 1)), 2, "the node still works");
     world.host_mut(leader).volume_mut().set_snapshot_store_full(false);
-    assert!(world.take_snapshot(leader));
+    assert!(world.node_mut(leader).take_snapshot());
     world.run_for(20 * MS);
     assert_eq!(world.node(leader).unwrap().snapshots().count(), 1);
-    assert!(!world.take_snapshot(leader), "nothing has changed since the last snapshot");
+    assert!(!world.node_mut(leader).take_snapshot(), "nothing has changed since the last snapshot");
 }
 
 /// Waits until all nodes except `excluded` have executed the whole log.

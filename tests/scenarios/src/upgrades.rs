@@ -59,7 +59,7 @@ fn roll(seed: u64) {
         upgrade.run_for(A_WHILE);
         upgrade.world.host_mut(victim).spare();
         if upgrade.world.node(victim).is_none() {
-            upgrade.world.start(victim);
+            upgrade.world.node_mut(victim).start();
         }
         assert!(step + 1 == nodes || !upgrade.has_switched);
         upgrade.run_for(A_WHILE);
@@ -140,18 +140,18 @@ fn restart_from_snapshots(seed: u64) {
             first > change,
             "the log of n{id} begins at {first} and still has the entry {change} that switched the version"
         );
-        upgrade.world.kill(id);
+        upgrade.world.node_mut(id).kill();
     }
     for id in 1..=3 {
-        upgrade.world.start(id);
+        upgrade.world.node_mut(id).start();
         assert_eq!(upgrade.world.node(id).expect("the node runs").service_version(), 2);
     }
     upgrade.run_for(A_WHILE);
     // A node far behind gets the version with the snapshot that it receives.
     let behind = upgrade.world.elect() % 3 + 1;
-    upgrade.world.isolate(behind, &[]);
+    upgrade.world.network_mut().isolate(behind, &[]);
     upgrade.run_for(5 * A_WHILE);
-    upgrade.world.heal();
+    upgrade.world.network_mut().heal();
     upgrade.run_until(5 * SECOND, |upgrade| {
         upgrade.world.node(behind).is_some_and(|node| node.counters().snapshots_installed > 0)
     });
@@ -171,7 +171,7 @@ fn a_member_that_is_down_delays_the_switch_until_it_is_removed() {
     for seed in 0..5 {
         let mut upgrade = Upgrade::new(seed, 3, |_| {});
         upgrade.run_for(A_WHILE);
-        upgrade.world.kill(3);
+        upgrade.world.node_mut(3).kill();
         for id in 1..=2 {
             upgrade.install(id, 2);
             upgrade.run_until(5 * SECOND, |upgrade| upgrade.world.leader().is_some());
@@ -180,8 +180,9 @@ fn a_member_that_is_down_delays_the_switch_until_it_is_removed() {
         upgrade.run_for(2 * SECOND);
         assert!(!upgrade.has_switched, "n3 may come back with the old program");
         upgrade.run_until(5 * SECOND, |upgrade| {
-            _ = upgrade.world.remove(3);
-            upgrade.world.members_settled() && upgrade.world.members().is_some_and(|members| members.members.len() == 2)
+            _ = upgrade.world.cluster_mut().remove(3);
+            upgrade.world.nodes().members_settled()
+                && upgrade.world.nodes().members().is_some_and(|members| members.members.len() == 2)
         });
         upgrade.wait_until_switched();
         upgrade.run_for(A_WHILE);
@@ -210,7 +211,7 @@ fn an_uncommitted_switch_has_no_effect() {
         upgrade.run_for(A_WHILE);
         upgrade.run_until(5 * SECOND, |upgrade| {
             upgrade.world.leader().is_some_and(|id| id != last) || {
-                _ = upgrade.world.request_transfer(Some(leader));
+                _ = upgrade.world.cluster_mut().request_transfer(Some(leader));
                 false
             }
         });
@@ -219,19 +220,19 @@ fn an_uncommitted_switch_has_no_effect() {
         let rule = move |flight: &simulator::Flight<'_>| {
             flight.from == Party::Node(leader) && matches!(flight.what, "append" | "bodies")
         };
-        upgrade.world.lose_when(rule);
+        upgrade.world.network_mut().lose_when(rule);
         upgrade.install(last, 2);
         upgrade.run_until(5 * SECOND, |upgrade| {
             upgrade.world.node(leader).is_some_and(|node| node.service_version() == 2)
         });
         assert!(!upgrade.has_switched);
-        upgrade.world.isolate(leader, &[]);
+        upgrade.world.network_mut().isolate(leader, &[]);
         upgrade.run_until(5 * SECOND, |upgrade| upgrade.world.leader().is_some_and(|id| id != leader));
         upgrade.run_for(500 * MS);
         assert!(!upgrade.has_switched, "the other nodes do not know the version of the old leader's program");
         let by = |id: u16| upgrade.world.node(id).map(Node::service_version);
         assert_eq!((by(leader), by(last)), (Some(2), Some(1)));
-        upgrade.world.heal();
+        upgrade.world.network_mut().heal();
         upgrade.wait_until_switched();
         let replaced = upgrade.world.node(leader).expect("the node runs").counters().entries_replaced;
         assert!(replaced > 0, "the entry of the old leader was replaced");

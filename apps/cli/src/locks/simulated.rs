@@ -103,22 +103,24 @@ impl Run {
             let length = Duration::from_millis(self.rng.random_range(1..900));
             match self.rng.random_range(0..6) {
                 0 => {
-                    self.world.kill(node);
+                    self.world.node_mut(node).kill();
                     self.advance(length, |_| false);
-                    self.world.start(node);
+                    self.world.node_mut(node).start();
                 }
                 1 => {
-                    self.world.pause(node);
+                    self.world.node_mut(node).pause();
                     self.advance(length, |_| false);
-                    self.world.resume(node);
+                    self.world.node_mut(node).resume();
                 }
-                2 => self.world.isolate(node, &[]),
+                2 => self.world.network_mut().isolate(node, &[]),
                 // The client hears nothing any more, or is not heard.
-                _ if self.rng.random() => (1..=3).for_each(|id| self.world.block(Party::Node(id), client)),
-                _ => (1..=3).for_each(|id| self.world.block(client, Party::Node(id))),
+                _ if self.rng.random() => {
+                    (1..=3).for_each(|id| self.world.network_mut().block(Party::Node(id), client))
+                }
+                _ => (1..=3).for_each(|id| self.world.network_mut().block(client, Party::Node(id))),
             }
             self.advance(length, |_| false);
-            self.world.reconnect();
+            self.world.network_mut().reconnect();
         }
     }
 
@@ -157,7 +159,7 @@ impl Run {
 
 impl Actor {
     fn act(&mut self, now: Instant, world: &mut World, number: usize, rng: &mut SmallRng) {
-        for (_, completion) in world.completions(number) {
+        for (_, completion) in world.client_mut(number).take_completions() {
             if self.released == Some(completion.ticket) {
                 (self.released, self.claim) = (None, new_claim());
             } else if self.asked == Some(completion.ticket) {
@@ -169,7 +171,7 @@ impl Actor {
                 self.claim.handle_reply(now, reply);
             }
         }
-        for (_, event) in world.events(number) {
+        for (_, event) in world.client_mut(number).take_events() {
             match event {
                 Event::Message { body, .. } => {
                     self.claim.handle_event(now, &decode(&body).expect("the event is valid"))
@@ -190,7 +192,7 @@ impl Actor {
                 if now >= leaves {
                     self.end_round();
                     let release = Request::Release { name: "a".into() };
-                    self.released = Some(world.submit(number, Kind::Write, encode(&release)));
+                    self.released = Some(world.client_mut(number).submit(Kind::Write, encode(&release)));
                     return;
                 }
             }
@@ -202,7 +204,7 @@ impl Actor {
             other => panic!("{other:?}"),
         }
         if let Some(request) = self.claim.poll(now) {
-            self.asked = Some(world.submit(number, Kind::Write, encode(&request)));
+            self.asked = Some(world.client_mut(number).submit(Kind::Write, encode(&request)));
         }
     }
 

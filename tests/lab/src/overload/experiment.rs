@@ -73,7 +73,7 @@ impl Experiment {
         let (mut world, clients) = (World::new(setup.world.clone(), Registers::default), setup.world.clients);
         let leader = if setup.world.node.mode == Mode::Unreplicated { 1 } else { world.elect() };
         for id in (1..=world.hosts()).filter(|id| *id != leader) {
-            world.set_distance(Party::Node(id), setup.follower_distance);
+            world.network_mut().set_distance(Party::Node(id), setup.follower_distance);
         }
         let operations: Rc<RefCell<Vec<Operation>>> = Rc::default();
         let (rng, unfinished) = (stream(setup.world.seed, "offered load", 0), vec![BTreeMap::new(); clients]);
@@ -82,12 +82,12 @@ impl Experiment {
         for first in (0..clients).step_by(OPENED_AT_ONCE) {
             let some = first..clients.min(first + OPENED_AT_ONCE);
             for client in some.clone() {
-                new.world.set_distance(Party::Client(client), setup.client_distance);
-                new.world.submit(client, Kind::Read, Request::Get(0).encode());
+                new.world.network_mut().set_distance(Party::Client(client), setup.client_distance);
+                new.world.client_mut(client).submit(Kind::Read, Request::Get(0).encode());
             }
             for client in some {
-                new.world.run_until(setup.world.client.give_up, |world| world.has_completions_of(client));
-                new.world.completions(client);
+                new.world.run_until(setup.world.client.give_up, |world| world.clients().has_completions_of(client));
+                new.world.client_mut(client).take_completions();
             }
         }
         // The requests for sessions must not overload the cluster before the experiment begins.
@@ -95,7 +95,7 @@ impl Experiment {
             let settings = new.world.host_mut(id).settings_mut();
             (settings.datagram_time, settings.service_time) = (setup.datagram_time, setup.service_time);
         }
-        new.world.lose_when(move |flight| {
+        new.world.network_mut().lose_when(move |flight| {
             for number in numbers_in(flight) {
                 if let Some(operation) = operations.borrow_mut().get_mut(number) {
                     operation.sent = operation.sent.min(flight.at);
@@ -111,8 +111,8 @@ impl Experiment {
         &self.world
     }
 
-    /// Returns the simulated world, for example to inject a fault. Calling [`World::heal`] would
-    /// stop the recording of the times at which operations are sent.
+    /// Returns the simulated world, for example to inject a fault. Calling
+    /// [`heal`](simulator::world::NetworkMut::heal) would stop the recording of the times at which operations are sent.
     pub fn world_mut(&mut self) -> &mut World {
         &mut self.world
     }
@@ -122,9 +122,9 @@ impl Experiment {
     pub fn offer(&mut self, flows: &[Flow], time: Duration) -> Range<Instant> {
         let span = self.world.now()..self.world.now() + time;
         let mut due: Vec<Instant> = flows.iter().enumerate().map(|(at, flow)| self.begin(at, flow)).collect();
-        while self.world.now() < span.end && self.world.violation().is_none() {
+        while self.world.now() < span.end && self.world.observer().violation().is_none() {
             let next = due.iter().copied().fold(span.end, Instant::min);
-            while !self.world.has_completions() && self.world.step(next) {}
+            while !self.world.clients().has_completions() && self.world.step(next) {}
             self.take_completions(flows);
             for (at, flow) in flows.iter().enumerate() {
                 if due[at] <= self.world.now() {
@@ -145,7 +145,7 @@ impl Experiment {
             Vec::from_iter((1..=world.hosts()).filter_map(|id| Some(world.node(id)?.consensus().log().last())))
         };
         let end = self.world.now() + limit;
-        while self.world.now() < end && self.world.violation().is_none() {
+        while self.world.now() < end && self.world.observer().violation().is_none() {
             let last = ends(&self.world).into_iter().max();
             self.offer(std::slice::from_ref(flow), Duration::from_millis(100));
             if ends(&self.world).into_iter().min() >= last {
@@ -241,7 +241,7 @@ impl Experiment {
     /// without bundles has already sent each operation.
     fn end_turn(&mut self, client: usize) {
         if self.has_bundles() {
-            self.world.drive_client(client);
+            self.world.client_mut(client).drive();
         }
     }
 
@@ -270,9 +270,9 @@ impl Experiment {
         let request = request.encode();
         body[..request.len()].copy_from_slice(&request);
         body[NUMBER_AT..SHORT].copy_from_slice(&(number as u64).to_be_bytes());
-        let submitted = self.world.hand_in(client, Duration::ZERO, flow.kind, body.into());
+        let submitted = self.world.client_mut(client).hand_in(Duration::ZERO, flow.kind, body.into());
         if !self.has_bundles() {
-            self.world.drive_client(client);
+            self.world.client_mut(client).drive();
         }
         match submitted {
             Ok(ticket) => _ = self.unfinished[client].insert(ticket, number),
@@ -282,8 +282,8 @@ impl Experiment {
 
     /// Records the operations that have ended, and replaces those of closed loops.
     fn take_completions(&mut self, flows: &[Flow]) {
-        while let Some(client) = self.world.client_with_completions() {
-            for (ended, completion) in self.world.completions(client) {
+        while let Some(client) = self.world.clients().first_with_completions() {
+            for (ended, completion) in self.world.client_mut(client).take_completions() {
                 let Some(number) = self.unfinished[client].remove(&completion.ticket) else { continue };
                 let operation = self.operations.borrow()[number];
                 let outcome = outcome_name(&completion.outcome);

@@ -54,17 +54,17 @@ impl<'a> ClientHandle<'a> {
 
     /// Submits an operation without waiting for its result.
     pub fn begin(&mut self, operation: impl Operation) -> Ticket {
-        self.world.submit(self.number, operation.kind(), operation.body())
+        self.world.client_mut(self.number).submit(operation.kind(), operation.body())
     }
 
     /// Submits the same operation several times at once.
     pub fn begin_many(&mut self, count: usize, operation: impl Operation) -> Vec<Ticket> {
-        (0..count).map(|_| self.world.submit(self.number, operation.kind(), operation.body())).collect()
+        (0..count).map(|_| self.world.client_mut(self.number).submit(operation.kind(), operation.body())).collect()
     }
 
     /// Submits several operations at once, so that the client may bundle them into one request.
     pub fn begin_together(&mut self, operations: impl IntoIterator<Item = impl Operation>) -> Vec<Ticket> {
-        self.world.submit_together(self.number, operations.into_iter().map(|one| (one.kind(), one.body())))
+        self.world.client_mut(self.number).submit_together(operations.into_iter().map(|one| (one.kind(), one.body())))
     }
 
     /// Returns the number of operations that have not ended.
@@ -74,7 +74,7 @@ impl<'a> ClientHandle<'a> {
 
     /// Gives up an operation.
     pub fn cancel(&mut self, ticket: Ticket) {
-        self.world.cancel(self.number, ticket);
+        self.world.client_mut(self.number).cancel(ticket);
     }
 
     /// Waits until `count` more operations have ended. Returns their completions in the order in
@@ -95,7 +95,7 @@ impl<'a> ClientHandle<'a> {
     pub fn end_within(&mut self, limit: Duration, count: usize) -> Vec<Completion> {
         let (mut done, number) = (Vec::new(), self.number);
         let all = self.world.run_until(limit, |world| {
-            done.extend(world.completions(number).into_iter().map(|(_, completion)| completion));
+            done.extend(world.client_mut(number).take_completions().into_iter().map(|(_, completion)| completion));
             done.len() >= count
         });
         if !all {

@@ -38,7 +38,7 @@
 //!
 //! let mut s = Scenario::cluster(5).clients(2).with(|config| config.network.loss = 0.01).of(Registers::default);
 //! let leader = s.elect();
-//! s.kill(leader);
+//! s.node_mut(leader).kill();
 //! let outcome = s.client(1).call((Kind::Write, Request::Set(3, 1).encode()));
 //! assert!(matches!(outcome, Outcome::Ok(_)));
 //! ```
@@ -217,9 +217,9 @@ impl Scenario {
 
     /// Kills all nodes, and starts them again after `down`.
     pub fn restart_all(&mut self, down: Duration) {
-        self.all().into_iter().for_each(|id| self.kill(id));
+        self.all().into_iter().for_each(|id| self.node_mut(id).kill());
         self.run_for(down);
-        self.all().into_iter().for_each(|id| self.start(id));
+        self.all().into_iter().for_each(|id| self.node_mut(id).start());
     }
 
     /// Waits for a leader and returns the ids of all running nodes: the leader first, then the
@@ -271,7 +271,7 @@ impl Scenario {
 
     /// Ends a rule. Datagrams that it held back are not delivered.
     pub fn stop(&mut self, rule: &Rule) {
-        self.world.remove_rule(rule.number());
+        self.world.network_mut().remove_rule(rule.number());
     }
 
     /// Ends a rule and delivers the datagrams that it held back, in the order in which they were
@@ -399,7 +399,7 @@ impl DerefMut for Scenario {
 
 #[track_caller]
 fn give_up(world: &World, what: &str) -> ! {
-    let recent: Vec<String> = world.recent().map(ToString::to_string).collect();
+    let recent: Vec<String> = world.observer().recent().map(ToString::to_string).collect();
     panic!("timed out waiting until {what}\n{world:?}\nmost recent events:\n{}", recent.join("\n"));
 }
 
@@ -426,7 +426,7 @@ mod tests {
         let other = s.lose("append").not_from(leader);
         let seen = s.watch("append_ack").from(n3).not_to(n2);
         s.run_for(Duration::from_millis(50));
-        assert_eq!((lost.hits(), s.faults().cut), (3, 3));
+        assert_eq!((lost.hits(), s.observer().faults().cut), (3, 3));
         assert_eq!(other.hits(), 0);
         assert!(seen.hits() > 3);
         s.converge();

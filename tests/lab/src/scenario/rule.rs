@@ -44,7 +44,7 @@ impl Rule {
         let held = holds.then(Vec::new);
         let shared = Rc::new(RefCell::new(Shared { kinds, every: 1, first: u64::MAX, held, ..Shared::default() }));
         let rule = shared.clone();
-        let number = world.lose_when(move |flight| rule.borrow_mut().stops(flight));
+        let number = world.network_mut().lose_when(move |flight| rule.borrow_mut().stops(flight));
         Self { number, shared }
     }
 
@@ -103,7 +103,7 @@ impl Rule {
     pub(super) fn release(&self, world: &mut World) {
         let held = self.shared.borrow_mut().held.as_mut().map(std::mem::take);
         for (from, to, packet) in held.into_iter().flatten() {
-            world.send_raw(from, to, packet);
+            world.network_mut().send_raw(from, to, packet);
         }
     }
 

@@ -128,7 +128,7 @@ impl CatchUp {
         let config = WorldConfig { recording, ..phase.world(options) };
         let world = slot.insert(World::new(config, move || Ballast(state_len)));
         let result = phase.steps(world, options.seed);
-        world.violation().cloned().map(Verdict::Safety).or(result.err()).unwrap_or(Verdict::Clean)
+        world.observer().violation().cloned().map(Verdict::Safety).or(result.err()).unwrap_or(Verdict::Clean)
     }
 
     fn world(&self, options: &Options) -> WorldConfig {
@@ -166,14 +166,15 @@ impl CatchUp {
 
         let (count, len) = self.miss(world, leader, follower)?;
         let goal = world.node(leader).map_or(0, |node| node.consensus().commit());
-        world.heal();
-        world.set_distance(Party::Node(follower), self.distance);
-        world.set_network(NetworkConfig { bandwidth: Some(self.megabits * 1_000_000), ..world.config().network });
+        world.network_mut().heal();
+        world.network_mut().set_distance(Party::Node(follower), self.distance);
+        let network = NetworkConfig { bandwidth: Some(self.megabits * 1_000_000), ..world.config().network };
+        world.network_mut().set_config(network);
         let (mut rng, loss) = (stream(seed, "loss in catch-up", 0), self.loss);
         let is_first_lost = Rc::new(Cell::new(false));
         let noted = Rc::clone(&is_first_lost);
         let (mut long_messages, lacks_entries) = (0_u32, self.missed == Missed::Entries);
-        world.lose_when(move |flight| {
+        world.network_mut().lose_when(move |flight| {
             let is_lost = flight.to == Party::Node(follower) && rng.random_bool(loss);
             let (is_fragment, is_long) = (flight.what == "fragment", flight.packet.len() > PAYLOAD_MIN / 2);
             let begins_long = flight.to == Party::Node(follower) && is_long && !is_fragment;
@@ -186,7 +187,7 @@ impl CatchUp {
         });
         let (meter, begun) = (Meter::start(world), world.now());
         if world.node(follower).is_none() {
-            world.start(follower);
+            world.node_mut(follower).start();
         }
         world.run_until(STALLED_AFTER, |world| world.node(follower).is_some_and(|node| node.applied() >= goal));
         let (took, time_max) = (world.now().since(begun), self.time_max(count * len));
@@ -205,8 +206,8 @@ impl CatchUp {
         meter.check_transfer(world, &what, pieces, len).map_err(Verdict::Safety)?;
         if is_durable {
             // The checker of memory watches the start.
-            world.kill(leader);
-            world.start(leader);
+            world.node_mut(leader).kill();
+            world.node_mut(leader).start();
         }
         Ok(())
     }
@@ -217,19 +218,19 @@ impl CatchUp {
         let me = Party::Node(follower);
         match self.missed {
             Missed::Bodies => {
-                _ = world.lose_when(move |flight| {
+                _ = world.network_mut().lose_when(move |flight| {
                     flight.to == me && flight.what == "request" || flight.from == me && flight.what == "fetch"
                 })
             }
-            _ if world.config().node.durable => world.kill(follower),
-            _ => world.isolate(follower, &[]),
+            _ if world.config().node.durable => world.node_mut(follower).kill(),
+            _ => world.network_mut().isolate(follower, &[]),
         }
         // The leader chooses no replier that has been silent for so long.
         world.run_for(world.config().node.timing.fresh);
         let count = (self.bytes / self.len).min(WRITES_MAX);
         let pieces = if self.missed == Missed::Snapshot {
             write(world, 2 * RETAINED_BEFORE_SNAPSHOT, 0)?;
-            world.take_snapshot(leader);
+            world.node_mut(leader).take_snapshot();
             (self.bytes.div_ceil(CHUNK_LEN), CHUNK_LEN)
         } else {
             write(world, count, self.len)?;
@@ -295,13 +296,13 @@ fn write(world: &mut World, count: usize, len: usize) -> Result {
     let (body, mut submitted, mut answered) = (Bytes::from(vec![7; len]), 0, 0);
     while answered < count {
         while submitted < count.min(answered + PIPELINE) {
-            world.submit(0, Kind::Write, body.clone());
+            world.client_mut(0).submit(Kind::Write, body.clone());
             submitted += 1;
         }
-        if !world.run_until(STALLED_AFTER, |world| world.has_completions()) {
+        if !world.run_until(STALLED_AFTER, |world| world.clients().has_completions()) {
             return Err(Verdict::Liveness(format!("a majority answers no write of {len} bytes")));
         }
-        for (_, completion) in world.completions(0) {
+        for (_, completion) in world.client_mut(0).take_completions() {
             answered += 1;
             if !matches!(completion.outcome, Outcome::Ok(_)) {
                 let what = format!("a write of {len} bytes has ended as {:?}", completion.outcome);

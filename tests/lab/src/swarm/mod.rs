@@ -37,7 +37,7 @@ pub fn run(seed: u64) -> Report {
 
 /// Returns the verdict on a phase that has ended in `world`. `stall` says what did not finish.
 fn verdict_on(world: &World, stall: Option<String>) -> Verdict {
-    match (world.violation(), stall) {
+    match (world.observer().violation(), stall) {
         (Some(violation), _) => Verdict::Safety(violation.clone()),
         (None, Some(what)) => Verdict::Liveness(what),
         (None, None) => Verdict::Clean,

@@ -223,7 +223,7 @@ impl Overload {
         (setup.world.clients, setup.world.recording) = (self.clients.min(peak as usize / 6).max(1), recording);
         let experiment = slot.insert(Experiment::new(&setup));
         let result = begin_calmly(experiment, &setup).and_then(|()| self.overload(experiment, &setup, peak));
-        if let Some(violation) = experiment.world().violation() {
+        if let Some(violation) = experiment.world().observer().violation() {
             return Verdict::Safety(violation.clone());
         }
         if let Some(what) = experiment.sent_but_not_executed() {
@@ -261,7 +261,7 @@ impl Overload {
             })?;
             match self.judge(setup, peak, &measured, beside) {
                 Ok(()) => break,
-                Err(_) if span.end < end && experiment.world().violation().is_none() => {}
+                Err(_) if span.end < end && experiment.world().observer().violation().is_none() => {}
                 Err(what) => return Err(format!("after {ADAPTATION_MAX:?} {what}: {measured}")),
             }
         }

@@ -168,8 +168,8 @@ fn run_apart<C>(
         (report.verdict, report.recent) = (verdict, Vec::new());
     }
     let world = world_of(slot.as_mut()?);
-    report.delivered += world.transit().delivered();
-    report.trace ^= world.transit().trace();
+    report.delivered += world.network().delivered();
+    report.trace ^= world.network().trace();
     report.time += world.now().since(Instant::ZERO);
     for (name, count) in world.counter_totals() {
         *report.tally.entry(name).or_default() += count;
@@ -177,6 +177,6 @@ fn run_apart<C>(
     if !has_failed {
         return None;
     }
-    report.recent = world.recent().map(ToString::to_string).collect();
+    report.recent = world.observer().recent().map(ToString::to_string).collect();
     world.take_recording()
 }

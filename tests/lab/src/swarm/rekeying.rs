@@ -140,19 +140,19 @@ impl Phase<'_> {
     /// Applies one step of the key rotation to the operator's key file, and rolls the new file out
     /// to the machines.
     fn take(&mut self, step: Rotation) -> Result<(), String> {
-        self.world.count("key_steps");
+        self.world.tally_mut().count("key_steps");
         let seals = self.world.seals_mut().expect("the world has seals");
         seals.rotate(step).map_err(|due| format!("`key replace` refuses {step:?}, and demands {due:?}"))?;
         let nodes: Vec<Party> = (1..=NODES).map(Party::Node).collect();
-        nodes.iter().chain([&Party::Client(CLIENTS)]).for_each(|party| self.world.install_keys(*party));
-        let roles = (0..self.world.aggregators()).map(Party::Aggregator);
+        nodes.iter().chain([&Party::Client(CLIENTS)]).for_each(|party| self.world.cluster_mut().install_keys(*party));
+        let roles = (0..self.world.config().aggregators).map(Party::Aggregator);
         let roles = roles.chain(self.options.has_gateway.then_some(Party::Gateway));
         // Only the step `use` changes the key of a client, but an operator may copy each file.
         let clients = (0..OUTDATED).filter(|_| step == Rotation::Use || self.rng.random()).map(Party::Client);
         let all: Vec<Party> = roles.chain(clients).collect();
         let mut waiting = all.clone();
         let (loss, reorder_by) = (self.options.loss, Duration::from_millis(3));
-        self.world.set_network(NetworkConfig {
+        self.world.network_mut().set_config(NetworkConfig {
             loss,
             duplicate: loss,
             reorder: loss,
@@ -204,42 +204,42 @@ impl Phase<'_> {
             self.write(client);
             self.renewed.insert(client, self.world.now());
         }
-        self.world.install_keys(party);
+        self.world.cluster_mut().install_keys(party);
     }
 
     /// Injects a fault, or ends a partition, now and then.
     fn disturb(&mut self) {
         let id = self.rng.random_range(1..=NODES);
         match self.rng.random_range(0..60) {
-            0 => self.world.isolate(id, &[]),
+            0 => self.world.network_mut().isolate(id, &[]),
             1 if self.options.is_durable => self.operator.restart(self.world, id),
             2 if self.options.has_gateway => {
-                self.world.kill_gateway();
-                self.world.start_gateway();
+                self.world.gateway_mut().kill();
+                self.world.gateway_mut().start();
             }
-            3..6 => self.world.reconnect(),
+            3..6 => self.world.network_mut().reconnect(),
             _ => {}
         }
     }
 
     fn heal(&mut self) {
-        self.world.reconnect();
-        self.world.set_network(NetworkConfig::default());
+        self.world.network_mut().reconnect();
+        self.world.network_mut().set_config(NetworkConfig::default());
     }
 
     /// Lets a client and a node try the original key file, whose keys were dropped. The checker of
     /// packet protection reports each of their packets that a receiver accepts.
     fn intrude(&mut self) -> Result<(), String> {
         let id = self.rng.random_range(1..=NODES);
-        self.world.kill(id);
+        self.world.node_mut(id).kill();
         let seals = self.world.seals_mut().expect("the world has seals");
         seals.put_back_first_keys(Party::Node(id));
         // Time passes. In its first second a packet protector demands a proof, which needs the new
         // key anyway.
         let all = (1..=NODES).map(Party::Node).chain((0..=CLIENTS).map(Party::Client));
         all.chain([Party::Gateway, Party::Aggregator(0)]).for_each(|party| seals.shift_clock(party, 2_000_000));
-        self.world.start_with(id, Launch::default());
-        self.world.submit(OUTDATED, Kind::Write, Request::Add(0, 1).encode());
+        self.world.node_mut(id).start_with(Launch::default());
+        self.world.client_mut(OUTDATED).submit(Kind::Write, Request::Add(0, 1).encode());
         self.world.run_for(INTRUSION);
         self.write_once(OUTDATED)
     }
@@ -247,7 +247,7 @@ impl Phase<'_> {
     fn write(&mut self, client: usize) {
         if self.pending[client] < 2 {
             self.pending[client] += 1;
-            self.world.submit(client, Kind::Write, Request::Add(0, 1).encode());
+            self.world.client_mut(client).submit(Kind::Write, Request::Add(0, 1).encode());
         }
     }
 
@@ -268,7 +268,7 @@ impl Phase<'_> {
     fn until(&mut self, what: &str, mut is_done: impl FnMut(&mut Self) -> bool) -> Result<(), String> {
         let end = self.world.now() + HEAL_BOUND;
         while !is_done(self) {
-            if self.world.now() >= end || self.world.violation().is_some() {
+            if self.world.now() >= end || self.world.observer().violation().is_some() {
                 return Err(format!("{what} ({:?})", self.operator.unfinished(self.world)));
             }
             self.world.run_for(LOOK_EVERY);
@@ -278,7 +278,7 @@ impl Phase<'_> {
     }
 
     fn take_results(&mut self, client: usize) {
-        for (at, completion) in self.world.completions(client) {
+        for (at, completion) in self.world.client_mut(client).take_completions() {
             let has_waited = self.renewed.get(&client).is_some_and(|since| at.since(*since) >= DRAINED_WITHIN);
             match completion.outcome {
                 _ if self.pending[client] == 0 => self.fail("a client with a dropped key gets a result".to_owned()),

@@ -108,7 +108,7 @@ impl Starts {
         let mut phase =
             Phase { options: *self, world, rng, launches, forgetful: None, pending: Vec::new(), value: None };
         let mut episode = |number| {
-            phase.world.set_network(simulator::NetworkConfig { loss: self.loss, ..network });
+            phase.world.network_mut().set_config(simulator::NetworkConfig { loss: self.loss, ..network });
             // The faults of the first episode may hit the first start.
             if number > EPISODES {
                 phase.rng = stream(options.seed, "lost votes", 0);
@@ -120,7 +120,7 @@ impl Starts {
                 phase.init(true);
                 phase.disturb(self.wipes);
             }
-            phase.world.set_network(network);
+            phase.world.network_mut().set_config(network);
             phase.repair().err().map(|what| format!("in the phase of starts, {what}"))
         };
         let stall = (0..=EPISODES + u32::from(self.loses_votes)).find_map(&mut episode);
@@ -213,12 +213,12 @@ impl Phase<'_> {
             let mut restarted: Vec<u16> = self.nodes().collect();
             match self.rng.random_range(0..8) {
                 0 => {
-                    self.world.kill(id);
+                    self.world.node_mut(id).kill();
                     restarted.clear();
                 }
                 1 => restarted = vec![id],
                 2 => {
-                    self.world.isolate(id, &[]);
+                    self.world.network_mut().isolate(id, &[]);
                     restarted.clear();
                 }
                 3 => {}
@@ -226,7 +226,7 @@ impl Phase<'_> {
                 _ => {
                     let spared = self.mostly_newest_node();
                     if self.rng.random() {
-                        self.world.isolate(spared, &[]);
+                        self.world.network_mut().isolate(spared, &[]);
                     }
                     restarted.retain(|id| *id != spared);
                 }
@@ -236,8 +236,8 @@ impl Phase<'_> {
             }
             for id in restarted {
                 if wipes {
-                    self.world.kill(id);
-                    self.world.replace_disk(id);
+                    self.world.node_mut(id).kill();
+                    self.world.disk_mut(id).replace();
                 }
                 self.restart(id);
             }
@@ -268,13 +268,13 @@ impl Phase<'_> {
 
     /// Ends the process of a node, if it has one, and starts another one.
     fn restart(&mut self, id: u16) {
-        self.world.kill(id);
-        self.world.start_with(id, self.launches[usize::from(id - 1)]);
+        self.world.node_mut(id).kill();
+        self.world.node_mut(id).start_with(self.launches[usize::from(id - 1)]);
     }
 
     fn write(&mut self) {
         self.value = self.value.map(|value| value + 1);
-        self.pending.push(self.world.submit(0, Kind::Write, Request::Add(0, 1).encode()));
+        self.pending.push(self.world.client_mut(0).submit(Kind::Write, Request::Add(0, 1).encode()));
     }
 
     /// Lets the node of a spare host join. A member may be down meanwhile, and so not learn of it.
@@ -282,14 +282,14 @@ impl Phase<'_> {
         let id = self.nodes().end() + 1;
         if id > 3 && self.rng.random_bool(0.8) {
             let absent = *[1, 1, 1, 2, 3].choose(&mut self.rng).expect("the list is not empty");
-            self.world.kill(absent);
+            self.world.node_mut(absent).kill();
         }
         let learner = self.options.is_durable && self.rng.random_bool(0.7);
         self.launches.push(Launch { join: true, learner, ..self.launches[0] });
         // A recovery has handed the unused hosts to the checkers of the previous cluster too.
-        self.world.discard_data(id);
+        self.world.disk_mut(id).discard_data();
         self.restart(id);
-        self.world.run_until(PREPARED_WITHIN, |world| is_member(world, id) && world.members_settled());
+        self.world.run_until(PREPARED_WITHIN, |world| is_member(world, id) && world.nodes().members_settled());
     }
 
     /// Damages the store of one node beyond repair, and injects a burst of faults.
@@ -300,22 +300,22 @@ impl Phase<'_> {
     fn lose_votes(&mut self) {
         let (id, spared) = (self.any_node(), self.any_node());
         self.write();
-        if !self.world.run_until(PREPARED_WITHIN, |world| world.is_known_to_all(id)) {
+        if !self.world.run_until(PREPARED_WITHIN, |world| world.nodes().is_known_to_all(id)) {
             return;
         }
         let stopped: Vec<u16> = if self.rng.random_bool(0.3) { self.nodes().collect() } else { vec![id] };
-        stopped.iter().for_each(|id| self.world.kill(*id));
+        stopped.iter().for_each(|id| self.world.node_mut(*id).kill());
         let others = stopped.iter().filter(|other| ![id, spared].contains(other));
         let copies: Vec<_> = others.map(|other| (*other, self.world.host(*other).volume().copy())).collect();
         for victim in copies.iter().map(|(other, _)| *other).chain([id]) {
             let damage = [StoreDamage::Journal, StoreDamage::Registers, StoreDamage::Files].choose(&mut self.rng);
-            self.world.break_store(victim, *damage.expect("the list is not empty"));
+            self.world.disk_mut(victim).break_store(*damage.expect("the list is not empty"));
         }
         stopped.iter().for_each(|id| self.restart(*id));
         self.disturb(false);
         for (other, copy) in copies {
-            self.world.kill(other);
-            self.world.put_back_data(other, copy);
+            self.world.node_mut(other).kill();
+            self.world.disk_mut(other).put_back(copy);
         }
     }
 
@@ -329,7 +329,7 @@ impl Phase<'_> {
         let id = self.any_node();
         let Some(member) = self.world.host(id).member() else { return };
         if !runs {
-            self.world.kill(id);
+            self.world.node_mut(id).kill();
         }
         let volume = self.world.host(id).volume();
         let (copy, last) = (volume.copy(), volume.stored().map_or(0, |stored| stored.number));
@@ -337,7 +337,7 @@ impl Phase<'_> {
         let witnesses: BTreeSet<_> = others.filter_map(|other| self.world.host(other).member()).collect();
         let acceptances = Rc::new(RefCell::new(Acceptances::new(witnesses.clone())));
         let record = Rc::clone(&acceptances);
-        self.world.lose_when(move |flight| {
+        self.world.network_mut().lose_when(move |flight| {
             record.borrow_mut().observe(member, flight);
             false
         });
@@ -353,8 +353,8 @@ impl Phase<'_> {
             false => acceptances.borrow().by.len() == others,
         };
         if self.world.run_until(PREPARED_WITHIN, is_witnessed) {
-            self.world.kill(id);
-            self.world.put_back_data(id, copy);
+            self.world.node_mut(id).kill();
+            self.world.disk_mut(id).put_back(copy);
             acceptances.replace(Acceptances::new(witnesses));
             self.forgetful = Some((member, acceptances));
             self.restart(id);
@@ -367,14 +367,14 @@ impl Phase<'_> {
     /// Ends the faults, and starts nodes until all are members. Describes what is missing if that
     /// takes too long.
     fn repair(&mut self) -> Result<(), String> {
-        self.world.reconnect();
+        self.world.network_mut().reconnect();
         let (end, mut alive_at) = (self.world.now() + REPAIRED_WITHIN, self.world.now());
         while let Err(what) = self.check_health() {
-            if self.world.now() >= end || self.world.violation().is_some() {
+            if self.world.now() >= end || self.world.observer().violation().is_some() {
                 return Err(what);
             }
             for id in self.nodes() {
-                if !self.world.is_starting(id) && self.world.node(id).is_none() {
+                if !self.world.host(id).is_starting() && self.world.node(id).is_none() {
                     self.restart(id);
                 }
             }
@@ -389,7 +389,7 @@ impl Phase<'_> {
             self.world.run_for(LOOK_EVERY);
         }
         self.forgetful = None;
-        self.world.heal();
+        self.world.network_mut().heal();
         Ok(())
     }
 
@@ -414,7 +414,7 @@ impl Phase<'_> {
         }
         let absent = Some(self.any_node()).filter(|id| self.options.nodes > 2 && !has_data(self.world, *id));
         let without = Vec::from_iter(absent.filter(|_| self.rng.random_bool(0.3)).map(NodeId));
-        without.iter().for_each(|node| self.world.kill(node.0));
+        without.iter().for_each(|node| self.world.node_mut(node.0).kill());
         let node = |id| ConfiguredNode { node: NodeId(id), address: request_address(id), joins: !first.contains(&id) };
         let nodes: Vec<_> = self.nodes().map(node).collect();
         let mut terminal = Terminal::<Result<(), InitError>>::new(Purpose::Members);
@@ -422,16 +422,17 @@ impl Phase<'_> {
             operator.init(&nodes, &without, INIT_TIMEOUT).await.map(drop)
         });
         let (mut restart, mut is_permitted) = (disturbs.then(|| self.any_node()), false);
-        while terminal.poll(self.world).is_none() && self.world.violation().is_none() {
+        while terminal.poll(self.world).is_none() && self.world.observer().violation().is_none() {
             if !is_permitted && !has_begun(self.world) {
                 is_permitted = true;
-                self.world.permit_cluster();
+                self.world.cluster_mut().permit_founding();
                 (self.value, self.forgetful) = (None, None);
             }
             // The terminal has just sent its next questions, or the command itself.
             if let Some(id) = restart.take_if(|_| self.rng.random_bool(0.05)) {
-                self.world.kill(id);
-                self.world.start_with(id, Launch { delay_max: Duration::ZERO, ..self.launches[usize::from(id - 1)] });
+                self.world.node_mut(id).kill();
+                let launch = Launch { delay_max: Duration::ZERO, ..self.launches[usize::from(id - 1)] };
+                self.world.node_mut(id).start_with(launch);
             }
             self.world.run_for(LOOK_EVERY);
         }
@@ -457,33 +458,36 @@ impl Phase<'_> {
         let length = |id: &u16| self.world.node(*id).map(|node| node.consensus().log().last());
         let Some(survivor) = self.nodes().filter(|id| length(id).is_some()).max_by_key(length) else { return };
         let others: Vec<u16> = self.nodes().filter(|id| *id != survivor).collect();
-        others.iter().for_each(|id| self.world.kill(*id));
+        others.iter().for_each(|id| self.world.node_mut(*id).kill());
         (self.value, self.forgetful) = (None, None);
         // The survivor may still commit an entry with the last datagrams of the others.
         self.world.run_for(Duration::from_millis(20));
         let is_alone = |world: &mut World| world.node(survivor).is_none_or(|node| node.consensus().leader().is_none());
         let is_member = |node: &Node| node.membership().get(node.me()).is_some() && node.damaged_at().is_none();
         if self.world.run_until(2 * LOST_AFTER, is_alone) && self.world.node(survivor).is_some_and(is_member) {
-            self.world.begin_recovery(survivor);
-            if let Err(error) = self.world.recover(survivor) {
+            self.world.cluster_mut().begin_recovery(survivor);
+            if let Err(error) = self.world.node_mut(survivor).recover() {
                 self.world.report(Violation::RecipeFails { what: format!("`cluster recover` fails: {error}") });
             }
         } else {
             // Without a node that can continue, the operator gives up all data.
-            self.nodes().for_each(|id| self.world.discard_data(id));
+            self.nodes().for_each(|id| self.world.disk_mut(id).discard_data());
             return;
         }
         for id in others {
-            self.world.discard_data(id);
-            self.world
-                .start_with(id, Launch { join: true, knows_first_only: false, ..self.launches[usize::from(id - 1)] });
+            self.world.disk_mut(id).discard_data();
+            self.world.node_mut(id).start_with(Launch {
+                join: true,
+                knows_first_only: false,
+                ..self.launches[usize::from(id - 1)]
+            });
         }
     }
 
     /// Collects the results of the client's increments. A failed increment is a violation, unless
     /// `cluster init` or `cluster recover` is just starting a new cluster.
     fn take_replies(&mut self) {
-        for (_, completion) in self.world.completions(0) {
+        for (_, completion) in self.world.client_mut(0).take_completions() {
             self.pending.retain(|ticket| *ticket != completion.ticket);
             if self.value.is_some()
                 && !matches!(&completion.outcome, Outcome::Ok(reply) if decode_reply(reply).is_some())
@@ -510,7 +514,7 @@ impl Phase<'_> {
         }
         let leader = world.leader().and_then(|id| world.node(id)).ok_or("there is no leader")?;
         let last = leader.consensus().log().last();
-        if !world.members_settled() || self.nodes().any(|id| world.node(id).map(Node::applied) != Some(last)) {
+        if !world.nodes().members_settled() || self.nodes().any(|id| world.node(id).map(Node::applied) != Some(last)) {
             return Err("the members do not catch up".to_owned());
         }
         if !self.pending.is_empty() {
@@ -531,7 +535,7 @@ impl Phase<'_> {
 
 /// Returns whether a node runs and belongs to the leader's committed membership.
 fn is_member(world: &World, id: u16) -> bool {
-    world.node(id).zip(world.members()).is_some_and(|(node, members)| members.get(node.me()).is_some())
+    world.node(id).zip(world.nodes().members()).is_some_and(|(node, members)| members.get(node.me()).is_some())
 }
 
 fn has_data(world: &World, id: u16) -> bool {

@@ -187,7 +187,7 @@ impl<'a> Phase<'a> {
     fn new(options: Timelines, world: &'a mut World, mut rng: SmallRng) -> Self {
         let recent = Rc::new(RefCell::new(VecDeque::new()));
         let record = Rc::clone(&recent);
-        world.lose_when(move |flight| {
+        world.network_mut().lose_when(move |flight| {
             let mut record = record.borrow_mut();
             record.extend(recorded(flight));
             if record.len() > LATE_MAX {
@@ -246,7 +246,7 @@ impl<'a> Phase<'a> {
     /// up, and checks their state.
     fn settle(&mut self) -> Step {
         self.has_load = false;
-        self.world.set_network(NetworkConfig::default());
+        self.world.network_mut().set_config(NetworkConfig::default());
         self.repair();
         self.until("a client gets no reply", |phase| {
             phase.pending.is_empty() && (0..CLIENTS).all(|client| phase.audit.has_answered(client))
@@ -265,14 +265,14 @@ impl<'a> Phase<'a> {
         let has_all = |node: &Node| {
             members.get(node.me()).is_some() && node.applied() == last && node.consensus().persisted() == last
         };
-        self.world.members_settled() && self.nodes.iter().all(|id| self.world.node(*id).is_some_and(has_all))
+        self.world.nodes().members_settled() && self.nodes.iter().all(|id| self.world.node(*id).is_some_and(has_all))
     }
 
     /// Lets the clients work until `is_done`. Fails with `what` if that takes too long.
     fn until(&mut self, what: &str, mut is_done: impl FnMut(&mut Self) -> bool) -> Step {
         let end = self.world.now() + WITHIN;
         while !is_done(self) {
-            if self.world.now() >= end || self.world.violation().is_some() {
+            if self.world.now() >= end || self.world.observer().violation().is_some() {
                 return Err(what.to_owned());
             }
             self.submit_writes();
@@ -281,7 +281,7 @@ impl<'a> Phase<'a> {
                 let count = self.rng.random_range(0..=self.late.len());
                 self.late
                     .drain(..count)
-                    .for_each(|(from, to, packet, wire)| self.world.arrive_late(from, to, packet, wire));
+                    .for_each(|(from, to, packet, wire)| self.world.network_mut().arrive_late(from, to, packet, wire));
             }
             self.world.run_for(LOOK_EVERY);
             self.take_results()?;
@@ -316,18 +316,20 @@ impl<'a> Phase<'a> {
     fn submit(&mut self, client: usize) {
         let count = if self.world.config().client.bundle_max > 1 { self.rng.random_range(1..=3) } else { 1 };
         let writes = self.writes + 1..=self.writes + count;
-        let tickets = self.world.submit_together(client, writes.clone().map(|write| (Kind::Write, encode(&write))));
+        let tickets =
+            self.world.client_mut(client).submit_together(writes.clone().map(|write| (Kind::Write, encode(&write))));
         self.pending.extend(tickets.into_iter().map(|ticket| (client, ticket)).zip(writes));
         self.writes += count;
     }
 
     /// Hands the events and the completions of the clients to the audit, in their order.
     fn take_results(&mut self) -> Step {
-        self.audit.set_previous_end(self.world.executed_by_replaced_cluster());
+        self.audit.set_previous_end(self.world.cluster_mut().executed_by_replaced_cluster());
         for client in 0..CLIENTS {
-            let ends = self.world.events(client).into_iter().filter(|(_, event)| *event == Event::SessionEnded);
+            let events = self.world.client_mut(client).take_events();
+            let ends = events.into_iter().filter(|(_, event)| *event == Event::SessionEnded);
             let mut ends = ends.map(|(at, _)| at).peekable();
-            for (at, completion) in self.world.completions(client) {
+            for (at, completion) in self.world.client_mut(client).take_completions() {
                 while ends.next_if(|end| *end < at).is_some() {
                     self.audit.session_ended(client);
                 }
@@ -350,7 +352,7 @@ impl<'a> Phase<'a> {
 impl Phase<'_> {
     fn begin_faults(&mut self) {
         let (loss, reorder_by) = (self.options.loss, Duration::from_millis(3));
-        self.world.set_network(NetworkConfig {
+        self.world.network_mut().set_config(NetworkConfig {
             loss,
             duplicate: loss,
             reorder: loss,
@@ -371,11 +373,11 @@ impl Phase<'_> {
     fn inject(&mut self) {
         let id = self.mostly_leader();
         match self.rng.random_range(0..7) {
-            0 => self.world.kill(id),
+            0 => self.world.node_mut(id).kill(),
             1 => self.world.host_mut(id).crash_after(self.rng.random_range(0..20)),
             2 => self.cut_off(id),
-            3 => self.nodes.iter().for_each(|id| self.world.kill(*id)),
-            4 => _ = self.world.take_snapshot(id),
+            3 => self.nodes.iter().for_each(|id| self.world.node_mut(*id).kill()),
+            4 => _ = self.world.node_mut(id).take_snapshot(),
             _ => {}
         }
     }
@@ -383,19 +385,22 @@ impl Phase<'_> {
     /// Cuts a node off from the other nodes. Clients still reach it.
     fn cut_off(&mut self, id: u16) {
         for other in self.nodes.iter().filter(|other| **other != id) {
-            self.world.block(id.into(), (*other).into());
-            self.world.block((*other).into(), id.into());
+            self.world.network_mut().block(id.into(), (*other).into());
+            self.world.network_mut().block((*other).into(), id.into());
         }
     }
 
     /// Ends all partitions, and cancels pending crashes. Starts the cluster's nodes that do not
     /// run, unless they have stopped by themselves.
     fn repair(&mut self) {
-        self.world.reconnect();
+        self.world.network_mut().reconnect();
         for &id in &self.nodes {
             self.world.host_mut(id).spare();
-            if self.world.node(id).is_none() && !self.world.is_starting(id) && self.world.host(id).stopped().is_none() {
-                self.world.start(id);
+            if self.world.node(id).is_none()
+                && !self.world.host(id).is_starting()
+                && self.world.host(id).stopped().is_none()
+            {
+                self.world.node_mut(id).start();
             }
         }
     }
@@ -411,7 +416,7 @@ impl Phase<'_> {
         (0..CLIENTS).for_each(|client| self.submit(client));
         self.world.run_for(Duration::from_micros(self.rng.random_range(0..600)));
         let (kept, lost): (_, Vec<u16>) = self.nodes.iter().partition(|id| Some(**id) == survivor);
-        lost.iter().for_each(|id| self.world.kill(*id));
+        lost.iter().for_each(|id| self.world.node_mut(*id).kill());
         self.nodes = kept;
         self.repair();
         (lost, self.recent.take())
@@ -425,8 +430,8 @@ impl Phase<'_> {
 
     /// Starts a node of the lost cluster with its old data, beside the present cluster.
     fn return_with_old_data(&mut self, id: u16) {
-        self.world.count("nodes_left_behind");
-        self.world.start(id);
+        self.world.tally_mut().count("nodes_left_behind");
+        self.world.node_mut(id).start();
     }
 
     /// Runs beside a node of the lost cluster, usually for up to 200 ms. In rare cases, runs until
@@ -452,7 +457,7 @@ impl Phase<'_> {
     /// Restarts all nodes with correct clocks. After a while, the operator confirms the earlier
     /// time (docs/operations/locks.md, *Clocks*).
     fn take_time_back(&mut self) -> Step {
-        self.nodes.iter().for_each(|id| self.world.kill(*id));
+        self.nodes.iter().for_each(|id| self.world.node_mut(*id).kill());
         self.set_clocks(0);
         // With a slow service, the next leader knows the clocks before it knows the agreed time.
         let set_delay = |phase: &mut Self, millis| {
@@ -466,7 +471,7 @@ impl Phase<'_> {
         self.pass(250)?;
         self.submit(0);
         self.settle()?;
-        self.nodes.iter().for_each(|id| self.world.accept_time(*id));
+        self.nodes.iter().for_each(|id| self.world.node_mut(*id).accept_time());
         self.pass(20)?;
         self.audit.accept_time();
         self.submit(0);
@@ -498,7 +503,7 @@ impl Phase<'_> {
         let result = copied.expect("the command has ended").map_err(|error| format!("`cluster backup` fails: {error}"));
         let (path, Copied { info, from, .. }) = self.judge(result)?;
         let backup = self.open(&path)?;
-        let writes = self.world.check_backup(from.0, backup).service().downcast::<Ledger>().writes();
+        let writes = self.world.cluster_mut().check_backup(from.0, backup).service().downcast::<Ledger>().writes();
         self.judge(self.audit.check_backup(&writes, promised))?;
         // A node that has executed nothing since the last backup sends the same snapshot.
         if self.taken.iter().all(|taken| taken.path != path) {
@@ -547,7 +552,7 @@ impl Phase<'_> {
         self.disk.lose_power(Loss::Random);
         let chosen = self.choose_backup();
         let Taken { path, index, writes, .. } = self.judge(chosen)?;
-        self.world.begin_restore(self.cluster, index);
+        self.world.cluster_mut().begin_restore(self.cluster, index);
         self.audit.restore(self.world.now(), writes);
         // Until they have a leader, the nodes cannot tell an earlier restore of their backup from
         // their own (protocol.md §3.4).
@@ -570,12 +575,12 @@ impl Phase<'_> {
         restored.shuffle(&mut self.rng);
         for id in restored {
             self.nodes.push(id);
-            self.world.start(id);
+            self.world.node_mut(id).start();
             self.disturb(100)?;
         }
         let Some(id) = forgotten else { return Ok(()) };
         self.bear_old_node()?;
-        self.world.kill(id);
+        self.world.node_mut(id).kill();
         if all.contains(&id) {
             self.restore_node(id, all, &path, true)?;
             self.nodes.push(id);
@@ -589,15 +594,15 @@ impl Phase<'_> {
     fn restore_node(&mut self, id: u16, all: &[u16], path: &Path, has_old_data: bool) -> Step {
         if has_old_data {
             let backup = self.open(path)?;
-            let restoration = self.world.restore(id, all, backup, false);
+            let restoration = self.world.disk_mut(id).restore(all, backup, false);
             if restoration != Restoration::Refused {
                 return self.judge(Err(format!("`cluster restore` overwrites the data of n{id}: {restoration:?}")));
             }
         }
         loop {
-            self.world.discard_data(id);
+            self.world.disk_mut(id).discard_data();
             let (backup, may_crash) = (self.open(path)?, self.options.crashes && self.rng.random());
-            match self.world.restore(id, all, backup, may_crash) {
+            match self.world.disk_mut(id).restore(all, backup, may_crash) {
                 Restoration::Complete(..) => return Ok(()),
                 Restoration::Incomplete => {}
                 other => return self.judge(Err(format!("`cluster restore` of n{id} ends as {other:?}"))),
@@ -616,7 +621,7 @@ impl Phase<'_> {
         let (lost, late) = self.lose_nodes(Some(survivor));
         // The survivor may still commit an entry with the last datagrams of the others.
         self.pass(20)?;
-        let kept = self.world.begin_recovery(survivor);
+        let kept = self.world.cluster_mut().begin_recovery(survivor);
         self.audit.recover(self.world.now(), kept);
         self.origin = None;
         let mut late_commands = std::mem::take(&mut self.late_commands);
@@ -628,10 +633,10 @@ impl Phase<'_> {
             self.return_with_old_data(lost[0]);
             self.bear_old_node()?;
         }
-        lost.iter().for_each(|id| self.world.discard_data(*id));
+        lost.iter().for_each(|id| self.world.disk_mut(*id).discard_data());
         for id in lost {
             self.nodes.push(id);
-            self.world.start_with(id, Launch { join: true, ..Launch::default() });
+            self.world.node_mut(id).start_with(Launch { join: true, ..Launch::default() });
             self.until("a node cannot join", |phase| phase.world.node(id).is_some())?;
             self.disturb(40)?;
         }
@@ -657,7 +662,7 @@ impl Phase<'_> {
             {
                 crashes = false;
                 phase.world.run_for(Duration::from_micros(phase.rng.random_range(0..300)));
-                phase.world.kill(id);
+                phase.world.node_mut(id).kill();
                 phase.repair();
             }
             matches!(result, Some(Ok(true)))

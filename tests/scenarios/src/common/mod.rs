@@ -70,7 +70,7 @@ pub(crate) fn kind_of(request: Request) -> Kind {
 
 /// Submits an operation without waiting for its result.
 pub(crate) fn begin(world: &mut Cluster, client: usize, request: Request) -> Ticket {
-    world.submit(client, kind_of(request), request.encode())
+    world.client_mut(client).submit(kind_of(request), request.encode())
 }
 
 /// Runs one operation to its end and returns the value in the reply.
@@ -107,7 +107,7 @@ pub(crate) fn call_pair(world: &mut Cluster, client: usize, request: Request) ->
 pub(crate) fn drain(world: &mut Cluster, client: usize, count: usize) -> Vec<Completion> {
     let mut done = Vec::new();
     let all = world.run_until(Duration::from_secs(2000), |world| {
-        done.extend(world.completions(client).into_iter().map(|(_, completion)| completion));
+        done.extend(world.client_mut(client).take_completions().into_iter().map(|(_, completion)| completion));
         done.len() >= count
     });
     assert!(all, "{} of {count} operations ended; {world:?}", done.len());

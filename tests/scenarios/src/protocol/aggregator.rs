@@ -99,7 +99,7 @@ fn the_group_works_without_a_dead_aggregator_and_arms_the_next() {
     let mut s = cluster(5).clients_send_once().registers();
     let [leader, ..] = s.cast::<5>();
     begin(&mut s);
-    s.kill_aggregator(0);
+    s.aggregator_mut(0).kill();
     let began = s.now();
     assert_eq!(call_pair(&mut s, 0, Add(1, 1)), 2, "the write succeeds without a retransmission");
     let took = s.now().since(began);
@@ -116,7 +116,7 @@ fn the_group_works_without_a_dead_aggregator_and_arms_the_next() {
     }
     assert_eq!(s.counters(leader).agg_commits_missed, 1, "Appends without an arm id do not wait for the aggregator");
     let armings = s.counters(leader).aggregator_arms_confirmed;
-    s.start_aggregator(0);
+    s.aggregator_mut(0).start();
     until_armed(&mut s, armings);
     let before = s.counters(leader).agg_commits_received;
     assert_eq!(call_pair(&mut s, 0, Add(1, 1)), 21);
@@ -138,7 +138,7 @@ fn doing_without_a_dead_aggregator_begins_within_three_deadlines() {
             s.client(client).value(Add(1, 1));
         }
         let began = s.now();
-        s.kill_aggregator(0);
+        s.aggregator_mut(0).kill();
         for client in 0..8 {
             s.client(client).begin(Add(1, 1));
         }
@@ -166,8 +166,8 @@ fn a_restarted_aggregator_counts_nothing_until_it_is_armed() {
     let mut s = cluster(5).registers();
     let [leader, ..] = s.cast::<5>();
     begin(&mut s);
-    s.kill_aggregator(0);
-    s.start_aggregator(0);
+    s.aggregator_mut(0).kill();
+    s.aggregator_mut(0).start();
     assert_eq!(call_pair(&mut s, 0, Add(1, 1)), 2);
     let counters = *s.aggregator(0).expect("the process runs").totals();
     assert!(counters.appends_ignored_other_arm > 0 && counters.acks_ignored_other_arm > 0, "{counters:?}");
@@ -194,16 +194,16 @@ fn an_agg_commit_commits_nothing_in_a_divergent_log() {
     let last = s.last(f);
     begin_pair(&mut s, 0, Set(1, 100));
     s.until("only F has the entry", |world| world.node(f).unwrap().consensus().log().last() > last);
-    s.heal();
-    s.isolate(old, &[]);
-    s.isolate(f, &[]);
+    s.network_mut().heal();
+    s.network_mut().isolate(old, &[]);
+    s.network_mut().isolate(f, &[]);
     s.until("one of the other three nodes leads", |world| {
         world.leader().is_some_and(|leader| leader != old && leader != f)
     });
     let new = s.leader().unwrap();
     until_armed(&mut s, 0);
-    s.heal();
-    s.isolate(old, &[]);
+    s.network_mut().heal();
+    s.network_mut().isolate(old, &[]);
     let appends = s.lose("append").to(f);
     // F now is in the new leader's term, but still has the old leader's entry in its log.
     s.until("F knows the new leader's term", |world| world.node(f).unwrap().consensus().term() == term_of(world, new));
@@ -218,7 +218,7 @@ fn an_agg_commit_commits_nothing_in_a_divergent_log() {
     assert_eq!(s.commit(f), commit, "F must not commit an entry that it cannot have verified");
     s.stop(&appends);
     s.stop(&quiet);
-    s.heal();
+    s.network_mut().heal();
     s.converge();
 }
 
@@ -233,14 +233,14 @@ fn a_second_aggregator_at_the_same_address_does_no_harm() {
     let mut s = cluster(5).registers();
     let [leader, ..] = s.cast::<5>();
     begin(&mut s);
-    s.start_aggregator(1);
+    s.aggregator_mut(1).start();
     for expected in 2..=20 {
         assert_eq!(call_pair(&mut s, 0, Add(1, 1)), expected);
     }
     let second = *s.aggregator(1).expect("the process runs").totals();
     assert!(second.acks_ignored_other_arm > 0 && second.acks_counted == 0, "{second:?}");
     // Both aggregators answer the next leader.
-    s.kill(leader);
+    s.node_mut(leader).kill();
     let next = s.until_another_leads(leader);
     until_armed(&mut s, 0);
     for expected in 21..=40 {
@@ -263,15 +263,15 @@ fn an_aggregator_armed_in_an_earlier_term_is_ignored() {
     let [old, ..] = s.cast::<5>();
     begin(&mut s);
     // Acknowledgements sent from now on wait in its socket.
-    s.pause_aggregator(0);
+    s.aggregator_mut(0).pause();
     assert_eq!(call_pair(&mut s, 0, Add(1, 1)), 2);
-    s.start_aggregator(1);
-    s.kill(old);
+    s.aggregator_mut(1).start();
+    s.node_mut(old).kill();
     let new = s.until_another_leads(old);
     until_armed(&mut s, 0);
     assert_eq!(call_pair(&mut s, 1, Add(1, 1)), 3);
     let before = s.counters(new);
-    s.resume_aggregator(0);
+    s.aggregator_mut(0).resume();
     s.run_for(5 * MS);
     assert_eq!(call_pair(&mut s, 1, Add(1, 1)), 4);
     let counters = s.counters(new);
@@ -291,8 +291,8 @@ fn an_aggregator_cut_off_from_two_members_still_works() {
     let mut s = cluster(5).registers();
     let [leader, a, b, ..] = s.cast::<5>();
     begin(&mut s);
-    s.block(Party::Node(a), Party::Aggregator(0));
-    s.block(Party::Aggregator(0), Party::Node(b));
+    s.network_mut().block(Party::Node(a), Party::Aggregator(0));
+    s.network_mut().block(Party::Aggregator(0), Party::Node(b));
     for expected in 2..=20 {
         assert_eq!(call_pair(&mut s, 0, Add(1, 1)), expected);
     }
@@ -310,16 +310,16 @@ fn the_group_works_while_leader_and_aggregator_are_cut_off() {
         begin(&mut s);
         let (node, aggregator) = (Party::Node(leader), Party::Aggregator(0));
         if hears {
-            s.block(aggregator, node)
+            s.network_mut().block(aggregator, node)
         } else {
-            s.block(node, aggregator)
+            s.network_mut().block(node, aggregator)
         }
         for expected in 2..=20 {
             assert_eq!(call_pair(&mut s, 0, Add(1, 1)), expected);
         }
         assert!(s.counters(leader).agg_commits_missed > 0);
         let armings = s.counters(leader).aggregator_arms_confirmed;
-        s.heal();
+        s.network_mut().heal();
         until_armed(&mut s, armings);
         assert_eq!(call_pair(&mut s, 0, Add(1, 1)), 21);
     }
@@ -336,8 +336,8 @@ fn the_aggregator_counts_only_what_the_leader_has_synced() {
     let mut s = cluster(5).durable().registers();
     let [leader, f, _, one, other] = s.cast::<5>();
     begin(&mut s);
-    s.isolate(one, &[]);
-    s.isolate(other, &[]);
+    s.network_mut().isolate(one, &[]);
+    s.network_mut().isolate(other, &[]);
     s.host_mut(leader).volume_mut().set_speed(DiskConfig { latency: 20 * MS, jitter: Duration::ZERO });
     let commit = s.commit(f);
     begin_pair(&mut s, 0, Set(1, 7));
@@ -346,7 +346,7 @@ fn the_aggregator_counts_only_what_the_leader_has_synced() {
     s.run_for(5 * MS);
     assert_eq!(s.commit(f), commit, "only two of five nodes have synced the entry");
     s.client(0).values(2);
-    s.heal();
+    s.network_mut().heal();
     s.converge();
 }
 
@@ -396,7 +396,7 @@ fn forged_agg_commits_are_counted_and_commit_nothing() {
     let mut s = cluster(5).registers();
     let [leader, f, ..] = s.cast::<5>();
     begin(&mut s);
-    s.isolate(leader, &[]);
+    s.network_mut().isolate(leader, &[]);
     let (commit, term) = (s.commit(leader), s.term(leader));
     let arm = s.aggregator(0).and_then(|core| core.arm_id(GroupId(1))).expect("the aggregator is armed");
     let epoch = s.node(leader).unwrap().membership().epoch;
@@ -411,14 +411,14 @@ fn forged_agg_commits_are_counted_and_commit_nothing() {
         let envelope = Envelope::new(GroupId(1), MemberId::new(NodeId::NONE, Incarnation(0)), 1, term);
         let mut packet = vec![0xcc, 8, 0x71, 0xc0, 0, 1, 0, 1];
         packet.extend_from_slice(&said.emit(&envelope));
-        s.send_raw(from, peer_address(leader), Bytes::from(packet));
+        s.network_mut().send_raw(from, peer_address(leader), Bytes::from(packet));
         s.run_for(100 * US);
     }
     let counters = s.counters(leader);
     assert_eq!((counters.agg_commit_indexes_ignored_beyond_log, counters.agg_commits_ignored_other_arm), (1, 1));
     assert_eq!(counters.peer_messages_ignored_unknown_sender, 1);
     assert_eq!(s.commit(leader), commit);
-    s.heal();
+    s.network_mut().heal();
     assert_eq!(s.get(1), 1);
 }
 
@@ -427,7 +427,7 @@ fn forged_agg_commits_are_counted_and_commit_nothing() {
 fn the_aggregator_does_not_count_learners() {
     let mut s = cluster(4).with(|config| config.spares = 1).registers();
     begin(&mut s);
-    s.repeat("the learner is admitted", |world| world.admit(5, false));
+    s.repeat("the learner is admitted", |world| world.cluster_mut().admit(5, false));
     settle(&mut s);
     let leader = s.leader().expect("there is a leader");
     // A learner that is in step gets the shared Appends, and acknowledges them to the aggregator
@@ -440,8 +440,8 @@ fn the_aggregator_does_not_count_learners() {
     }
     let others: Vec<u16> = (1..=4).filter(|id| *id != leader).collect();
     // Two voters are cut off.
-    s.isolate(others[0], &[]);
-    s.isolate(others[1], &[]);
+    s.network_mut().isolate(others[0], &[]);
+    s.network_mut().isolate(others[1], &[]);
     let (commit, last) = (s.commit(others[2]), s.last(5));
     begin_pair(&mut s, 0, Set(1, 7));
     s.until("the learner has the entry", |world| {
@@ -449,7 +449,7 @@ fn the_aggregator_does_not_count_learners() {
     });
     s.run_for(3 * MS);
     assert_eq!((s.commit(leader), s.commit(others[2]), s.commit(5)), (commit, commit, commit));
-    s.heal();
+    s.network_mut().heal();
     s.client(0).end(2);
     s.converge();
 }
@@ -490,9 +490,9 @@ fn an_agg_commit_of_an_unknown_term_commits_nothing() {
     let last = s.last(f);
     s.client(0).begin_many(3, Set(1, 100));
     s.until("only F has the entries", |world| world.node(f).unwrap().consensus().log().last() > last + 2);
-    s.heal();
-    s.isolate(old, &[]);
-    s.isolate(f, &[]);
+    s.network_mut().heal();
+    s.network_mut().isolate(old, &[]);
+    s.network_mut().isolate(f, &[]);
     s.until("one of the other three nodes leads", |world| {
         world.leader().is_some_and(|leader| leader != old && leader != f)
     });
@@ -500,8 +500,8 @@ fn an_agg_commit_of_an_unknown_term_commits_nothing() {
         let leader = world.leader().and_then(|id| world.node(id));
         leader.is_some_and(|node| node.counters().aggregator_arms_confirmed > 0 && node.consensus().commit_is_current())
     });
-    s.reconnect();
-    s.isolate(old, &[]);
+    s.network_mut().reconnect();
+    s.network_mut().isolate(old, &[]);
     let quiet = s.lose("*").to(f).not_from(Party::Aggregator(0));
     let term = s.term(f);
     let heard = s.watch("agg_commit").to(f);
@@ -512,6 +512,6 @@ fn an_agg_commit_of_an_unknown_term_commits_nothing() {
     assert!(heard.hits() > 0 && s.term(f) == term, "F receives AggCommits and does not know their term");
     assert!(s.commit(f) <= last, "F must not commit entries that were replaced");
     s.stop(&quiet);
-    s.heal();
+    s.network_mut().heal();
     s.converge();
 }

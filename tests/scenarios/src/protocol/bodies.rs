@@ -83,10 +83,10 @@ fn the_request_of_a_replaced_entry_is_ordered_again() {
     let last = s.last(f);
     s.client(0).begin(Add(1, 10));
     s.until("F has the entry in its log", |world| world.node(f).unwrap().consensus().log().last() > last);
-    s.isolate(f, &[]);
-    s.kill(old);
+    s.network_mut().isolate(f, &[]);
+    s.node_mut(old).kill();
     s.until_another_leads(old);
-    s.heal();
+    s.network_mut().heal();
     assert_eq!(s.client(0).values(1), [11]);
     assert_eq!(s.counters(f).entries_replaced, 1);
     s.converge();
@@ -156,12 +156,12 @@ fn outdated_forward_ids_do_not_delay_a_deaf_leader() {
     s.lose("request").to(leader);
     let forward_ids = s.hold("forward_ids");
     for _ in 0..10 {
-        let ticket = s.submit(0, r2p2::client::Kind::Write, Add(1, 1).encode());
-        s.cancel(0, ticket);
+        let ticket = s.client_mut(0).submit(r2p2::client::Kind::Write, Add(1, 1).encode());
+        s.client_mut(0).cancel(ticket);
     }
     // Longer than requests stay in an unordered set.
     s.run_for(4 * SECOND);
-    s.completions(0);
+    s.client_mut(0).take_completions();
     s.release(&forward_ids);
     let released = s.now();
     assert_eq!(s.add(1, 1), 2);
@@ -242,7 +242,7 @@ fn forward_ids_begin_again_for_a_new_leader() {
     s.lose("vote").from(f);
     s.client(0).begin(Add(1, 1));
     s.run_for(400 * MS);
-    s.kill(leader);
+    s.node_mut(leader).kill();
     assert_eq!(s.until_another_leads(leader), successor);
     assert_eq!(s.client(0).values(1), [2]);
 }

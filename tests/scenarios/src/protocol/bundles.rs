@@ -143,9 +143,9 @@ fn one_operation_times_out_and_the_others_are_answered() {
     let mut s = bundling(|config| config.client.give_up = 1000 * MS);
     let lost = s.lose("request");
     for (write, waited) in WRITES.into_iter().zip([400, 0, 0, 0]) {
-        s.hand_in(0, waited * MS, Kind::Write, write.encode()).unwrap();
+        s.client_mut(0).hand_in(waited * MS, Kind::Write, write.encode()).unwrap();
     }
-    s.drive_client(0);
+    s.client_mut(0).drive();
     assert_eq!(s.client(0).end_within(601 * MS, 1)[0].outcome, Outcome::Unknown);
     s.stop(&lost);
     s.client(0).values(3);
@@ -183,10 +183,10 @@ fn only_the_operations_that_panic_are_skipped() {
             let before = s.last(leader);
             // Neither a late copy of an earlier command nor one for another operation decides anything.
             for other in (0..4).filter(|other| *other != position) {
-                assert_eq!(s.command(skip(other)).is_ok(), fatal[..earlier].contains(&other));
+                assert_eq!(s.cluster_mut().command(skip(other)).is_ok(), fatal[..earlier].contains(&other));
             }
             assert_eq!(s.last(leader), before);
-            s.repeat("the skip is accepted", |world| world.command(skip(position)).map(Some));
+            s.repeat("the skip is accepted", |world| world.cluster_mut().command(skip(position)).map(Some));
         }
         let mut sums = 1..;
         for (at, end) in (0..).zip(ends(&mut s, 4)) {
@@ -228,7 +228,7 @@ fn a_bundle_takes_effect_once_whenever_its_leader_dies() {
         let [leader, _, _] = s.cast();
         s.client(0).begin_together(WRITES);
         s.run_for(Duration::from_micros(micros));
-        s.kill(leader);
+        s.node_mut(leader).kill();
         s.client(0).values(4);
         assert_eq!(s.get(1), 1111, "the leader has died after {micros} µs");
         s.converge();
@@ -252,23 +252,27 @@ fn nodes_that_restart_between_two_skips_of_one_bundle_wait_for_the_second() {
         s.run_for(1000 * MS);
     };
     halt_at(&mut s, 1);
-    s.repeat("the skip is accepted", |world| world.command(|node, now| node.skip_entry(now, index, 1)).map(Some));
+    s.repeat("the skip is accepted", |world| {
+        world.cluster_mut().command(|node, now| node.skip_entry(now, index, 1)).map(Some)
+    });
     s.run_for(1000 * MS);
     for _ in 0..2 {
-        (1..=3).for_each(|id| s.kill(id));
-        (1..=3).for_each(|id| s.start(id));
+        (1..=3).for_each(|id| s.node_mut(id).kill());
+        (1..=3).for_each(|id| s.node_mut(id).start());
         halt_at(&mut s, 3);
-        assert!(s.hosts_stopped().is_empty());
+        assert!(s.nodes().stopped().is_empty());
     }
-    s.repeat("the skip is accepted", |world| world.command(|node, now| node.skip_entry(now, index, 3)).map(Some));
+    s.repeat("the skip is accepted", |world| {
+        world.cluster_mut().command(|node, now| node.skip_entry(now, index, 3)).map(Some)
+    });
     // A node without a snapshot stops when it learns of the decision. One restart must be enough.
     let mut restarted = Vec::new();
     for _ in 0..4 {
         s.run_for(1000 * MS);
-        for id in s.hosts_stopped() {
+        for id in s.nodes().stopped() {
             assert!(!restarted.contains(&id), "n{id} stops again");
             restarted.push(id);
-            s.start(id);
+            s.node_mut(id).start();
         }
     }
     s.converge();
@@ -287,7 +291,7 @@ fn a_panic_is_skipped_on_small_disks_while_large_writes_wait() {
     let write_large = |s: &mut Scenario| {
         let mut request = Add(1, 1).encode().to_vec();
         request.resize(8_000, 0);
-        (0..40).for_each(|_| _ = s.submit(0, Kind::Write, request.clone()));
+        (0..40).for_each(|_| _ = s.client_mut(0).submit(Kind::Write, request.clone()));
     };
     write_large(&mut s);
     s.client(0).values(40);
@@ -298,8 +302,10 @@ fn a_panic_is_skipped_on_small_disks_while_large_writes_wait() {
     s.run_for(10 * MS);
     write_large(&mut s);
     s.run_for(200 * MS);
-    s.repeat("the skip is accepted", |world| world.command(|node, now| node.skip_entry(now, index, 0)).map(Some));
+    s.repeat("the skip is accepted", |world| {
+        world.cluster_mut().command(|node, now| node.skip_entry(now, index, 0)).map(Some)
+    });
 
     s.client(0).end(41);
-    assert_eq!((s.get(1), s.hosts_stopped()), (80, vec![]));
+    assert_eq!((s.get(1), s.nodes().stopped()), (80, vec![]));
 }

@@ -49,7 +49,7 @@ impl Service for Visitors {
 }
 
 fn submit(world: &mut World, client: usize, kind: Kind) {
-    world.submit(client, kind, encode(&(kind == Kind::Write)));
+    world.client_mut(client).submit(kind, encode(&(kind == Kind::Write)));
 }
 
 fn answer(s: &mut Scenario, client: usize) -> Seen {
@@ -73,18 +73,18 @@ fn an_anonymous_request_has_no_client_and_is_executed_once() {
     submit(&mut s, 0, Kind::Write);
     s.run_for(300 * MS);
     for id in 1..=3 {
-        assert!(s.take_snapshot(id));
+        assert!(s.node_mut(id).take_snapshot());
     }
     s.run_for(300 * MS);
-    (1..=3).for_each(|id| s.kill(id));
-    (1..=3).for_each(|id| s.start(id));
+    (1..=3).for_each(|id| s.node_mut(id).kill());
+    (1..=3).for_each(|id| s.node_mut(id).start());
     s.stop(&rule);
     assert_eq!(answer(&mut s, 0), (1, None));
     for kind in [Kind::Write, Kind::Read] {
         submit(&mut s, 0, kind);
         assert_eq!(answer(&mut s, 0), (2, None));
     }
-    s.close(0);
+    s.client_mut(0).close();
     s.run_for(100 * MS);
     let visitors = &s.service::<Typed<Visitors>>(1).0;
     assert!(visitors.opened.is_empty() && visitors.ended.is_empty(), "the service hears nothing of the session");
@@ -98,9 +98,9 @@ fn an_abandoned_session_ends_at_once_and_counts_as_expired() {
         submit(&mut s, client, Kind::Write);
         assert!(answer(&mut s, client).1.is_some());
     }
-    s.abandon(0);
+    s.client_mut(0).abandon();
     s.run_for(100 * MS);
-    s.close(1);
+    s.client_mut(1).close();
     s.run_for(100 * MS);
     assert_eq!(s.service::<Typed<Visitors>>(1).0.ended, [SessionEnd::Expired, SessionEnd::Closed]);
 }

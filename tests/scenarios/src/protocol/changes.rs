@@ -24,7 +24,7 @@ fn a_membership_change_survives_a_crash_of_the_leader_at_any_step() {
             if joins {
                 s.repeat("the node is admitted", |world| {
                     start_if_down(world, leader);
-                    world.admit(4, true)
+                    world.cluster_mut().admit(4, true)
                 });
             } else {
                 s.repeat("the node is removed", |world| {
@@ -51,9 +51,9 @@ fn a_new_leader_completes_or_discards_a_membership_change() {
         let [leader, _, _] = s.cast();
         assert_eq!(s.add(1, 1), 1);
         s.host_mut(leader).crash_after(outputs);
-        _ = s.admit(4, true);
+        _ = s.cluster_mut().admit(4, true);
         s.run_for(MS);
-        s.kill(leader);
+        s.node_mut(leader).kill();
         s.until_another_leads(leader);
         s.client(0).begin_many(5, Add(1, 1));
         if s.host(4).member().is_none() {
@@ -74,17 +74,17 @@ fn a_leaving_node_that_is_elected_transfers_leadership() {
     let mut s = group(5, 0).durable().registers();
     let [old, leaves, ..] = s.cast::<5>();
     assert_eq!(s.add(1, 1), 1);
-    s.remove(leaves).unwrap();
+    s.cluster_mut().remove(leaves).unwrap();
     s.until("all nodes have the joint membership", |world| {
         (1..=5).all(|id| world.node(id).is_some_and(|node| node.membership().is_joint()))
     });
-    s.isolate(old, &[]);
+    s.network_mut().isolate(old, &[]);
     // The nodes that stay may vote, but must not become candidates.
     s.lose("vote").not_from(leaves);
     s.until("the node that is leaving leads", |world| world.leader() == Some(leaves));
-    s.heal();
+    s.network_mut().heal();
     s.until("another node leads, and the change is complete", |world| {
-        world.leader() != Some(leaves) && world.members_settled()
+        world.leader() != Some(leaves) && world.nodes().members_settled()
     });
     assert_eq!(voters(&s).len(), 4);
     assert_eq!(s.add(1, 1), 2);
@@ -98,20 +98,20 @@ fn an_uncommitted_membership_change_is_rolled_back() {
         let mut s = if is_durable { group(3, 1).durable() } else { group(3, 1) }.registers();
         let [old, n2, n3] = s.cast();
         assert_eq!(s.add(1, 1), 1);
-        s.isolate(old, &[]);
-        assert_eq!(s.admit(4, true), Ok(None), "the leader does not know yet that it is cut off");
+        s.network_mut().isolate(old, &[]);
+        assert_eq!(s.cluster_mut().admit(4, true), Ok(None), "the leader does not know yet that it is cut off");
         assert_eq!(s.node(old).unwrap().membership().members.len(), 4);
         s.until_another_leads(old);
         assert_eq!(s.add(1, 1), 2);
-        s.heal();
+        s.network_mut().heal();
         s.converge();
         assert_eq!(s.node(old).unwrap().membership().members.len(), 3, "the change was rolled back");
         assert!(s.counters(old).entries_replaced > 0);
         // It counts by the previous membership: two of three nodes elect it.
         lead(&mut s, old);
-        s.kill(n2);
+        s.node_mut(n2).kill();
         assert_eq!(s.add(1, 1), 3);
-        s.kill(n3);
+        s.node_mut(n3).kill();
         s.client(0).begin(Add(1, 1));
         s.run_for(100 * MS);
         assert_eq!(outstanding(&s), 1);
@@ -131,13 +131,13 @@ fn a_restarted_node_uses_the_latest_membership_in_its_log() {
         let node = world.node(1).unwrap();
         node.membership().is_joint() && node.consensus().persisted() == node.consensus().log().last()
     });
-    s.kill(2);
-    s.kill(1);
+    s.node_mut(2).kill();
+    s.node_mut(1).kill();
     s.stop(&appends);
-    s.start(1);
+    s.node_mut(1).start();
     s.run_for(SECOND);
     assert_eq!(s.leader(), None, "both voters are needed, and one is down");
-    s.start(2);
+    s.node_mut(2).start();
     settle(&mut s);
     assert_eq!(voters(&s), [1, 2]);
     assert_eq!(s.add(1, 1), 1);
@@ -151,21 +151,21 @@ fn a_node_finds_its_group_although_all_others_were_replaced() {
         let mut s = if is_durable { group(3, 2).durable() } else { group(3, 2) }.registers();
         let [n1, n2, absent] = s.cast();
         assert_eq!(s.add(1, 1), 1);
-        s.isolate(absent, &[]);
+        s.network_mut().isolate(absent, &[]);
         for (old, new) in [(n1, 4), (n2, 5)] {
             admit(&mut s, new);
             settle(&mut s);
             remove(&mut s, old);
-            s.kill(old);
+            s.node_mut(old).kill();
         }
         assert_eq!(s.add(1, 1), 2);
         let term = s.term(s.leader().unwrap());
         if is_durable {
-            s.kill(absent);
+            s.node_mut(absent).kill();
         }
-        s.heal();
+        s.network_mut().heal();
         if is_durable {
-            s.start(absent);
+            s.node_mut(absent).start();
         }
         s.converge();
         assert_eq!(s.term(absent), term, "the node found its group without an election");
@@ -176,7 +176,7 @@ fn a_node_finds_its_group_although_all_others_were_replaced() {
         });
         // The group needs this node's vote now.
         let follower = if s.leader() == Some(4) { 5 } else { 4 };
-        s.kill(follower);
+        s.node_mut(follower).kill();
         assert_eq!(s.add(1, 1), 3);
     }
 }
@@ -192,21 +192,21 @@ fn a_node_that_has_moved_before_it_knew_its_cluster_finds_its_group() {
         s.lose("vote").from(absent);
         s.lose("append").to(absent);
         s.until_another_leads(absent);
-        s.move_host(absent);
+        s.node_mut(absent).move_host();
         s.until("the log states the new address", super::moves::states_addresses);
-        s.isolate(absent, &[]);
+        s.network_mut().isolate(absent, &[]);
         if moves_on {
-            s.move_host(absent);
+            s.node_mut(absent).move_host();
         }
         for (old, new) in [(1, 4), (2, 5)] {
             admit(&mut s, new);
             settle(&mut s);
             remove(&mut s, old);
-            s.kill(old);
+            s.node_mut(old).kill();
         }
         assert!(s.node(absent).is_some_and(|node| !node.cluster().is_complete()));
-        s.heal();
-        s.publish_addresses();
+        s.network_mut().heal();
+        s.cluster_mut().publish_addresses();
         s.converge();
     }
 }
@@ -218,14 +218,14 @@ fn a_node_accepts_the_next_incarnation_of_a_peer() {
     let mut s = group(5, 0).registers();
     let [_, replaced, absent, _, _] = s.cast();
     assert_eq!(s.add(1, 1), 1);
-    s.isolate(absent, &[]);
-    s.kill(replaced);
+    s.network_mut().isolate(absent, &[]);
+    s.node_mut(replaced).kill();
     admit(&mut s, replaced);
     settle(&mut s);
     lead(&mut s, replaced);
     assert_eq!(s.add(1, 1), 2);
     let term = s.term(replaced);
-    s.heal();
+    s.network_mut().heal();
     s.converge();
     assert_eq!(s.term(absent), term, "there was no election");
 }
@@ -236,15 +236,15 @@ fn a_node_accepts_the_next_incarnation_of_a_peer() {
 fn a_removed_node_is_told_by_a_member_it_does_not_know() {
     let mut s = group(3, 0).registers();
     let [leader, other, leaves] = s.cast();
-    s.isolate(leaves, &[]);
+    s.network_mut().isolate(leaves, &[]);
     remove(&mut s, leaves);
     remove(&mut s, other);
     admit(&mut s, other);
     settle(&mut s);
     lead(&mut s, other);
     remove(&mut s, leader);
-    s.kill(leader);
-    s.heal();
+    s.node_mut(leader).kill();
+    s.network_mut().heal();
     s.until("the removed node stops", |world| matches!(world.host(leaves).stopped(), Some(StopReason::Removed { .. })));
     assert_eq!(s.add(1, 1), 1);
 }
@@ -256,14 +256,14 @@ fn a_new_node_gets_the_bodies_although_their_nodes_are_gone() {
     let mut s = group(2, 2).registers();
     s.elect();
     remove(&mut s, 2);
-    s.kill(2);
+    s.node_mut(2).kill();
     for round in 1..=10 {
         assert_eq!(s.add(1, 1), round);
     }
     admit(&mut s, 3);
     settle(&mut s);
     remove(&mut s, 1);
-    s.kill(1);
+    s.node_mut(1).kill();
     admit(&mut s, 4);
     settle(&mut s);
     s.converge();
@@ -277,7 +277,7 @@ fn a_new_node_gets_the_bodies_although_their_nodes_are_gone() {
 fn a_leader_whose_disk_hangs_transfers_leadership_to_a_voter() {
     let mut s = group(3, 1).durable().registers();
     let [hangs, _, _] = s.cast();
-    s.repeat("the node is admitted", |world| world.admit(4, false));
+    s.repeat("the node is admitted", |world| world.cluster_mut().admit(4, false));
     assert_eq!(s.add(1, 1), 1);
     s.converge();
     s.host_mut(hangs).volume_mut().set_speed(DiskConfig { latency: 60 * SECOND, jitter: Duration::ZERO });

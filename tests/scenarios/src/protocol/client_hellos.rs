@@ -83,7 +83,7 @@ fn old_cluster_for<S: Service>() -> Scenario {
 
 fn upgrade(s: &mut Scenario) {
     for id in 1..=3 {
-        s.restart_with(id, 1);
+        s.node_mut(id).restart_with(1);
         s.elect();
     }
     s.until("all nodes execute version 2", |world| {
@@ -142,11 +142,11 @@ fn a_client_behind_a_symmetric_nat_opens_one_session() {
     s.elect();
     s.run_for(Duration::from_millis(300));
     for client in 0..6 {
-        s.set_nat(client, Some(Nat::Symmetric));
+        s.network_mut().set_nat(client, Some(Nat::Symmetric));
         assert_eq!(s.client(client).value(Add(1, 1)), client as u64 + 1);
     }
     s.run_for(Duration::from_millis(500));
-    assert!(s.clients().all(|client| client.counters().timeouts == 0));
+    assert!(s.clients().iter().all(|client| client.counters().timeouts == 0));
     assert_eq!(s.applier(1).expect("it runs").counters().sessions_opened, 6);
 }
 
@@ -174,7 +174,7 @@ fn a_follower_repeats_a_refusal_after_the_version_has_changed() {
     s.run_for(Duration::from_millis(10));
     let request = Rc::new(Cell::new(None));
     let sent = Rc::clone(&request);
-    let losing = s.lose_when(move |flight| {
+    let losing = s.network_mut().lose_when(move |flight| {
         if (flight.from, flight.what) == (Party::Client(0), "request") {
             sent.set(sent.take().or_else(|| Some(flight.packet.clone())));
         }
@@ -185,9 +185,13 @@ fn a_follower_repeats_a_refusal_after_the_version_has_changed() {
     s.lose("request").from(Party::Client(0));
     upgrade(&mut s);
     s.run_for(Duration::from_millis(10));
-    s.remove_rule(losing);
+    s.network_mut().remove_rule(losing);
     let [_, follower, _] = s.cast();
-    s.send_raw(client_address(0), request_address(follower), request.take().expect("the client has sent it"));
+    s.network_mut().send_raw(
+        client_address(0),
+        request_address(follower),
+        request.take().expect("the client has sent it"),
+    );
     assert!(reason(s.client(0).end(1).remove(0).outcome).contains("version 1"));
 }
 

@@ -38,7 +38,7 @@ impl Client {
     /// Sends an operation of `session` to the group, and returns the reply.
     fn ask(&mut self, s: &mut Scenario, session: u64, seq: u64, body: &[u8]) -> Option<Message> {
         let packet = self.request(session, seq, body);
-        s.send_raw_to_group(self.at, packet);
+        s.network_mut().send_raw_to_group(self.at, packet);
         s.run_for(5 * MS);
         self.answer(s)
     }
@@ -52,7 +52,7 @@ impl Client {
     fn admin(&mut self, s: &mut Scenario, node: u16, body: &[u8]) -> Option<Message> {
         let extensions = Extensions { admin: true, key: Some(self.key), ..Extensions::default() };
         let packet = self.write(extensions, body);
-        s.send_raw(self.at, request_address(node), packet);
+        s.network_mut().send_raw(self.at, request_address(node), packet);
         s.run_for(5 * MS);
         self.answer(s)
     }
@@ -71,7 +71,7 @@ impl Client {
 
     fn answer(&self, s: &mut Scenario) -> Option<Message> {
         let mut reassembler = Reassembler::new(ReassemblyLimits::default(), DigestKey::default());
-        let mut replies = s.mailbox(self.at).into_iter().filter_map(|packet| {
+        let mut replies = s.network_mut().mailbox(self.at).into_iter().filter_map(|packet| {
             let message = reassembler.accept(Instant::ZERO, self.at, &packet).expect("nodes send valid packets")?;
             let key = message.extensions.key.map(|key| key.number);
             assert_eq!(key, Some(self.key.number), "every reply names the key for which it is to be sealed");
@@ -162,9 +162,9 @@ fn a_revoked_key_loses_its_sessions_and_gets_no_new_ones() {
     let [mut operator, mut revoked] = [1, 2].map(|number| Client::open(&mut s, number, ALL));
     // This request waits at the followers, and reaches a leader only behind the revocation.
     let waiting = revoked.request(0, 78, b"");
-    [f, g].into_iter().for_each(|node| s.send_raw(revoked.at, request_address(node), waiting.clone()));
+    [f, g].into_iter().for_each(|node| s.network_mut().send_raw(revoked.at, request_address(node), waiting.clone()));
     operator.command(&mut s, leader, &AdminCommand::Revoke(2));
-    s.kill(leader);
+    s.node_mut(leader).kill();
     let leader = s.until_another_leads(leader);
     s.run_for(100 * MS);
     let undo = AdminCommand::Reinstate(2);
@@ -188,7 +188,7 @@ fn a_greedy_client_delays_only_itself() {
     let [mut greedy, mut modest] = [2, 3].map(|number| Client::open(&mut s, number, ALL));
     let stalled = s.hold("append_ack");
     for seq in 1..=1000 {
-        s.send_raw_to_group(greedy.at, greedy.request(greedy.session, seq, &Add(1, 1).encode()));
+        s.network_mut().send_raw_to_group(greedy.at, greedy.request(greedy.session, seq, &Add(1, 1).encode()));
         s.run_for(2 * US);
     }
     assert!(s.counters(leader).requests_refused_full > 0);
@@ -207,7 +207,7 @@ fn a_flood_of_session_updates_delays_no_other_client() {
     let [mut greedy, mut modest] = [2, 3].map(|number| Client::open(&mut s, number, ALL));
     let (stalled, keep_alive) = (s.hold("append_ack"), [0; 9]);
     for session in 100..3000 {
-        s.send_raw(greedy.at, request_address(leader), greedy.request(session, 0, &keep_alive));
+        s.network_mut().send_raw(greedy.at, request_address(leader), greedy.request(session, 0, &keep_alive));
         s.run_for(US);
     }
     modest.ask(&mut s, modest.session, 0, &keep_alive);
@@ -227,7 +227,11 @@ fn one_client_cannot_change_the_leader() {
         let mut clients: Vec<_> = numbers.iter().map(|number| Client::open(&mut s, *number, 0)).collect();
         for seq in 1..300 {
             for client in &mut clients {
-                s.send_raw(client.at, request_address(follower), client.request(client.session, seq, &Get(1).encode()));
+                s.network_mut().send_raw(
+                    client.at,
+                    request_address(follower),
+                    client.request(client.session, seq, &Get(1).encode()),
+                );
             }
             s.run_for(5 * MS);
         }
@@ -251,7 +255,7 @@ fn two_clients_change_the_leader_ever_more_rarely() {
     for seq in 1..3_000 {
         for client in &mut clients {
             let request = client.request(client.session, seq, &Get(1).encode());
-            s.send_raw(client.at, request_address(leader % 3 + 1), request);
+            s.network_mut().send_raw(client.at, request_address(leader % 3 + 1), request);
         }
         s.run_for(MS);
         if let Some(next) = s.leader().filter(|next| *next != leader) {
@@ -270,7 +274,11 @@ fn two_bodies_under_one_seq_do_not_divide_the_replicas() {
     let leader = s.elect();
     let mut client = Client::open(&mut s, 2, ALL);
     for node in 1..=3 {
-        s.send_raw(client.at, request_address(node), client.request(client.session, 1, &Add(1, node.into()).encode()));
+        s.network_mut().send_raw(
+            client.at,
+            request_address(node),
+            client.request(client.session, 1, &Add(1, node.into()).encode()),
+        );
     }
     s.run_for(200 * MS);
     assert_eq!(value(client.ask(&mut s, client.session, 2, &Get(1).encode())), Ok(leader.into()));

@@ -168,11 +168,11 @@ fn an_hour_without_a_leader_expires_no_session() {
     let mut s = setup.registers();
     let [old, n2, n3] = s.cast();
     assert_eq!(s.add(1, 1), 1);
-    s.kill(old);
-    s.isolate(n2, &[]);
-    s.isolate(n3, &[]);
+    s.node_mut(old).kill();
+    s.network_mut().isolate(n2, &[]);
+    s.network_mut().isolate(n3, &[]);
     s.run_for(3600 * SECOND);
-    s.heal();
+    s.network_mut().heal();
     let new = s.until_another_leads(old);
     assert_eq!(s.add(1, 1), 2, "the session is still valid");
     let sessions = s.applier(new).unwrap().sessions();
@@ -194,7 +194,7 @@ fn the_leader_answers_again_after_the_replier_crashed() {
         let replies = s.lose("response").from(replier);
         s.client(0).begin_many(12, Add(1, 1));
         s.until("a reply of the replier is lost", |_| replies.hits() > 0);
-        s.kill(replier);
+        s.node_mut(replier).kill();
         assert_eq!(s.client(0).values(12), (6..=17).collect::<Vec<u64>>(), "seed {seed}");
         s.converge();
     }
@@ -253,10 +253,10 @@ fn a_reused_rid_names_a_new_request() {
         let [high, low] = rid.to_be_bytes();
         let mut packet = vec![0xcc, 8, 2, 0xc0, high, low, 0, 1];
         packet.extend_from_slice(&request.encode());
-        s.send_raw_to_group(me, packet.into());
+        s.network_mut().send_raw_to_group(me, packet.into());
         let mut replies = Vec::new();
         s.run_until(20 * MS, |world| {
-            replies.extend(world.mailbox(me));
+            replies.extend(world.network_mut().mailbox(me));
             !replies.is_empty()
         });
         replies.first().and_then(|reply| decode_reply(&reply[8..]))

@@ -65,9 +65,9 @@ fn a_client_learns_the_cluster_before_it_sends_to_all_nodes() {
 fn replicas_with_different_configurations_stay_equal() {
     let mut s = Scenario::cluster(3).clients(3).durable().registers();
     let [_, other, _] = s.cast();
-    s.kill(other);
+    s.node_mut(other).kill();
     s.host_mut(other).settings_mut().sessions = Some(SessionLimits { sessions_max: 1, ..SessionLimits::default() });
-    s.start(other);
+    s.node_mut(other).start();
     for round in 1..=3 {
         for client in 0..3 {
             assert_eq!(s.client(client).value(Add(client as u64, 1)), round);
@@ -88,7 +88,7 @@ fn an_executed_entry_cannot_be_skipped() {
 fn skip_executed_entry(s: &mut Scenario) -> Result<(), CommandError> {
     assert_eq!(s.add(1, 1), 1);
     s.converge();
-    s.command(|node, now| {
+    s.cluster_mut().command(|node, now| {
         let log = node.consensus().log();
         let is_request = |index: &u64| log.get(*index).is_some_and(|record| record.entry.kind == EntryKind::Request);
         let index = (log.first()..=log.last()).find(is_request).expect("the write has an entry");
@@ -111,6 +111,6 @@ fn send(s: &mut Scenario, from: u16, to: u16, envelope: &Envelope, message: &Mes
     assert_eq!(envelope.group, GroupId(1));
     let mut packet = vec![0xcc, 8, 0x71, 0xc0, 0, 1, 0, 1];
     packet.extend_from_slice(&message.emit(envelope));
-    s.send_raw(peer_address(from), peer_address(to), packet.into());
+    s.network_mut().send_raw(peer_address(from), peer_address(to), packet.into());
     s.run_for(Duration::from_micros(100));
 }

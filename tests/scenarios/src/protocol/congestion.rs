@@ -49,7 +49,7 @@ fn a_client_that_pauses_keeps_its_session() {
     s.lose("request").which(move |flight| flight.packet.ends_with(&write));
     // The first operation that is given up causes no pause.
     (0..2).for_each(|_| assert_eq!(s.client(0).call(Add(1, 1)), Outcome::Unknown));
-    assert!(s.clients().all(|client| client.core().window() < 1.0), "the client does not pause");
+    assert!(s.clients().iter().all(|client| client.core().window() < 1.0), "the client does not pause");
     s.run_for(1_000 * MS);
     assert_eq!(s.applier(leader).expect("the leader runs").sessions().counters().expired, 0);
 }
@@ -66,7 +66,7 @@ fn a_client_keeps_a_session_whose_keep_alives_get_no_replies() {
     s.run_for(300 * MS);
     s.stop(&lost);
     assert_eq!(s.client(0).values(1), [2]);
-    assert!(s.clients().all(|client| client.core().counters().sessions_opened == 1));
+    assert!(s.clients().iter().all(|client| client.core().counters().sessions_opened == 1));
     assert_eq!(s.applier(leader).expect("the leader runs").sessions().counters().expired, 0);
 }
 
@@ -228,7 +228,7 @@ fn clients_do_not_split_into_those_with_bundles_and_those_without() {
         let (mut experiment, flows) = overloaded_processors(1, kind, datagram_micros, rate);
         experiment.offer(&flows, 5 * INTERVAL);
         let bundles = |experiment: &Experiment| -> Vec<u64> {
-            experiment.world().clients().map(|client| client.counters().bundles_sent).collect()
+            experiment.world().clients().iter().map(|client| client.counters().bundles_sent).collect()
         };
         let before = bundles(&experiment);
         experiment.offer(&flows, 3 * INTERVAL);

@@ -207,14 +207,14 @@ pub(super) fn office(seed: u64, change: impl FnOnce(&mut WorldConfig)) -> Office
 }
 
 pub(super) fn submit(world: &mut Office, client: usize, request: &Request) {
-    world.submit(client, Kind::Write, encode(request));
+    world.client_mut(client).submit(Kind::Write, encode(request));
 }
 
 pub(super) fn call(world: &mut Office, client: usize, request: &Request) -> DeskReply {
     submit(world, client, request);
     let mut done = Vec::new();
     world.run_until(9 * SECOND, |world| {
-        done = world.completions(client);
+        done = world.client_mut(client).take_completions();
         !done.is_empty()
     });
     match &done[0].1.outcome {

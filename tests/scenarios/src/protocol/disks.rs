@@ -26,7 +26,7 @@ pub(super) fn add(world: &mut Cluster, times: usize, len: usize) {
         for _ in 0..20 {
             let mut request = Request::Add(1, 1).encode().to_vec();
             request.resize(len.max(request.len()), 0);
-            world.submit(0, Kind::Write, request);
+            world.client_mut(0).submit(Kind::Write, request);
         }
         drain(world, 0, 20);
     }
@@ -34,7 +34,7 @@ pub(super) fn add(world: &mut Cluster, times: usize, len: usize) {
 
 pub(super) fn take_snapshot(world: &mut Cluster, id: u16) {
     converge(world);
-    assert!(world.take_snapshot(id));
+    assert!(world.node_mut(id).take_snapshot());
     assert!(world.run_until(SECOND, |world| counters(world, id).snapshots_taken > 0));
 }
 
@@ -52,9 +52,9 @@ fn a_follower_catches_up_from_the_journal() {
         let (mut world, leader) = durable();
         let away = leader % 3 + 1;
         add(&mut world, 20, len);
-        world.kill(away);
+        world.node_mut(away).kill();
         add(&mut world, 400, len);
-        world.start(away);
+        world.node_mut(away).start();
         converge(&mut world);
         assert_eq!(counters(&world, away).snapshots_received, 0, "{len} bytes");
         assert!(counters(&world, leader).journal_reads > 0);
@@ -67,11 +67,11 @@ fn a_restart_keeps_no_more_entries_in_memory_than_running() {
     let (mut world, _) = durable();
     add(&mut world, 1000, 0);
     confirm(&mut world);
-    (1..=3).for_each(|id| world.kill(id));
+    (1..=3).for_each(|id| world.node_mut(id).kill());
     for id in 1..=3 {
         // A replay would free the memory too, so it must not be over at once.
         world.host_mut(id).settings_mut().service_delay = 10 * US;
-        world.start(id);
+        world.node_mut(id).start();
         let log = world.node(id).unwrap().consensus().log();
         assert!(log.last() > 1000 && log.len() <= KEPT, "{} of {} entries are in memory", log.len(), log.last());
     }
@@ -95,8 +95,8 @@ fn a_damaged_snapshot_is_found_and_replaced() {
             (counters(&world, leader).snapshots_damaged, world.node(leader).unwrap().snapshots().count()),
             (1, 1)
         );
-        world.kill(leader);
-        world.start(leader);
+        world.node_mut(leader).kill();
+        world.node_mut(leader).start();
         converge(&mut world);
     }
 }
@@ -105,13 +105,13 @@ fn a_damaged_snapshot_is_found_and_replaced() {
 fn a_follower_catches_up_although_the_snapshots_of_all_sources_are_damaged() {
     let (mut world, leader) = durable();
     let (away, other) = (leader % 3 + 1, (leader + 1) % 3 + 1);
-    world.kill(away);
+    world.node_mut(away).kill();
     add(&mut world, 100, 0);
     for id in [leader, other] {
         take_snapshot(&mut world, id);
         assert!(world.host_mut(id).volume_mut().damage_snapshot(0));
     }
-    world.start(away);
+    world.node_mut(away).start();
     converge(&mut world);
     assert_eq!((world.running().len(), counters(&world, other).snapshots_damaged), (3, 1));
 }
@@ -124,8 +124,8 @@ fn a_damaged_journal_is_found_and_replaced() {
     world.run_for(11 * SECOND);
     assert!(!world.host(leader).volume().is_damaged());
     assert_eq!((counters(&world, leader).journal_damaged, counters(&world, leader).scrub_passes), (1, 2));
-    world.kill(leader);
-    world.start(leader);
+    world.node_mut(leader).kill();
+    world.node_mut(leader).start();
     converge(&mut world);
 }
 
@@ -134,12 +134,12 @@ fn a_follower_gets_a_snapshot_if_the_leader_can_neither_read_nor_replace_its_jou
     let (mut world, leader) = durable();
     let away = leader % 3 + 1;
     add(&mut world, 20, 0);
-    world.kill(away);
+    world.node_mut(away).kill();
     add(&mut world, 200, 0);
     let volume = world.host_mut(leader).volume_mut();
     volume.set_snapshot_store_full(true);
     assert!(volume.damage_record(100));
-    world.start(away);
+    world.node_mut(away).start();
     converge(&mut world);
     assert_eq!((counters(&world, leader).journal_damaged, counters(&world, away).snapshots_installed), (1, 1));
 }

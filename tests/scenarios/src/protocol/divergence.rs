@@ -24,8 +24,8 @@ fn a_diverged_follower_fetches_a_fresh_state() {
         damage(&mut s, &[bad]);
         until_repaired(&mut s, bad);
         if durable {
-            s.kill(bad);
-            s.start(bad);
+            s.node_mut(bad).kill();
+            s.node_mut(bad).start();
         }
         assert_eq!(s.add(DAMAGED, 1), 1);
         s.converge();
@@ -77,7 +77,7 @@ fn a_diverged_replica_answers_nothing() {
     // The client retransmits an executed write, which the leader would answer from its cache.
     let lost = s.lose("response");
     let transfers = s.lose("timeout_now");
-    s.exempt_state(leader);
+    s.node_mut(leader).exempt_state();
     s.service::<Buggy>(leader).error.set(1);
     s.client(0).begin(Add(1, 1));
     until_diverged(&mut s, leader);
@@ -97,7 +97,7 @@ fn a_diverged_replica_still_counts_for_the_quorum() {
     let chunks = s.lose("snapshot_chunk");
     damage(&mut s, &[bad]);
     until_diverged(&mut s, bad);
-    s.kill(leader);
+    s.node_mut(leader).kill();
     assert_eq!(s.add(DAMAGED, 0), 0);
     s.stop(&chunks);
     until_repaired(&mut s, bad);
@@ -110,7 +110,7 @@ fn a_diverged_replica_serves_no_snapshot() {
     let hashes = s.lose("state_hash");
     damage(&mut s, &[bad, worse]);
     s.run_for(SECOND);
-    assert!(s.take_snapshot(worse));
+    assert!(s.node_mut(worse).take_snapshot());
     let fetches = s.lose("snapshot_fetch");
     s.stop(&hashes);
     until_diverged(&mut s, bad);
@@ -146,7 +146,7 @@ fn an_operator_ends_a_dispute_with_the_state_of_the_leader() {
     damage(&mut s, &all);
     s.run_for(3 * SECOND);
     // After the first repair, a majority convicts the other follower.
-    s.accept_state_of_leader(one);
+    s.node_mut(one).accept_state_of_leader();
     s.run_for(2 * SECOND);
     for id in all {
         let status = s.node(id).unwrap().status(s.now());
@@ -161,7 +161,7 @@ fn the_states_of_other_versions_of_the_service_are_not_compared() {
     let setup = Scenario::cluster(3).durable();
     let mut s = setup.of_programs(vec![Program::new(Registers::default), Program::new(Buggy::default)]);
     let [_, upgraded, _] = s.cast();
-    s.restart_with(upgraded, 1);
+    s.node_mut(upgraded).restart_with(1);
     damage(&mut s, &[upgraded]);
     s.run_for(3 * SECOND);
     assert_eq!(s.counters(upgraded).states_diverged, 0);
@@ -171,7 +171,7 @@ fn the_states_of_other_versions_of_the_service_are_not_compared() {
 /// Executes a write that damages the state of each of these replicas in another way.
 fn damage(s: &mut Scenario, replicas: &[u16]) {
     for id in replicas {
-        s.exempt_state(*id);
+        s.node_mut(*id).exempt_state();
         s.service::<Buggy>(*id).error.set(u64::from(*id));
     }
     s.add(1, 1);

@@ -31,12 +31,12 @@ fn a_dead_leader_is_replaced_by_one_election_within_2_ms() {
             assert_eq!(s.add(1, 1), 2 * round - 1);
             s.run_for(10 * MS);
             let (leader, term) = leader_and_term(&s);
-            s.kill(leader.unwrap());
+            s.node_mut(leader.unwrap()).kill();
             s.client(0).begin(Add(1, 1));
             s.client(0).end_within(AT_ONCE, 1);
             assert_eq!(leader_and_term(&s).1, term + 1, "one election in a group of {nodes} nodes");
         }
-        assert_eq!(s.failovers().len(), usize::from(nodes - 1) / 2);
+        assert_eq!(s.observer().failovers().len(), usize::from(nodes - 1) / 2);
     }
 }
 
@@ -56,7 +56,7 @@ fn of_two_possible_candidates_one_gives_way() {
         s.add(1, 1);
         s.run_for(10 * MS);
         let (_, term) = leader_and_term(&s);
-        s.kill(old);
+        s.node_mut(old).kill();
         assert_eq!(s.until_another_leads(old), if old == 1 { 2 } else { 1 }, "the node whose turn comes first wins");
         assert_eq!(leader_and_term(&s).1, term + 1);
     }
@@ -75,7 +75,7 @@ fn a_node_with_a_longer_log_campaigns_at_once() {
     let lost = s.lose("append").to(first);
     s.client(0).begin(Add(1, 1));
     s.client(0).end(1);
-    s.kill(old);
+    s.node_mut(old).kill();
     s.stop(&lost);
     s.client(0).begin(Add(1, 1));
     s.client(0).end_within(AT_ONCE, 1);
@@ -91,7 +91,7 @@ fn a_broken_connection_causes_no_election() {
     let [leader, other, _] = s.cast();
     s.run_for(10 * MS);
     let before = leader_and_term(&s);
-    s.break_connection(other, leader);
+    s.node_mut(other).break_connection(leader);
     assert_eq!(s.add(1, 1), 1);
     s.run_for(100 * MS);
     assert_eq!(leader_and_term(&s), before);
@@ -110,7 +110,7 @@ fn the_end_of_an_earlier_process_causes_no_election() {
     let before = leader_and_term(&s);
     let member: MemberId = s.host(leader).member().unwrap();
     for id in [n2, n3] {
-        s.notify_exit(id, member, 7);
+        s.node_mut(id).notify_exit(member, 7);
         assert_eq!((s.counters(id).process_exits_outdated, s.counters(id).leader_suspected_process_ended), (1, 0));
     }
     s.run_for(100 * MS);
@@ -126,7 +126,7 @@ fn a_late_heartbeat_does_not_delay_the_election() {
     assert_eq!(s.add(1, 1), 1);
     let last = s.hold("heartbeat").from(old);
     s.until("a heartbeat is in flight", |_| last.hits() > 0);
-    s.kill(old);
+    s.node_mut(old).kill();
     let suspects = |world: &simulator::World| {
         let mut others = world.running().into_iter().filter_map(|id| world.node(id));
         others.all(|node| node.counters().leader_suspected_process_ended > 0)
@@ -151,7 +151,7 @@ fn the_leader_answers_for_a_dead_replier() {
         s.client(0).begin_many(20, Get(1));
         s.run_for(20 * MS);
         assert!(lost.hits() > 0);
-        s.kill(dies);
+        s.node_mut(dies).kill();
         s.run_for(AT_ONCE);
         assert_eq!(s.client(0).outstanding(), 0, "leader dies: {leader_dies}");
     }
@@ -168,7 +168,7 @@ fn a_leader_with_a_short_log_answers_for_its_predecessor() {
     s.lose("append_ack").to(old);
     s.client(0).begin_many(10, Add(1, 1));
     s.run_for(2 * MS);
-    s.kill(old);
+    s.node_mut(old).kill();
     assert_eq!(s.client(0).values(10), (2..=11).collect::<Vec<u64>>());
 }
 
@@ -181,7 +181,7 @@ fn a_dead_leader_is_replaced_after_silence_alone() {
     assert_eq!(s.add(1, 1), 1);
     // After 5 s without pauses the nodes expect short silences only.
     s.run_for(5 * SECOND);
-    s.kill(old);
+    s.node_mut(old).kill();
     s.client(0).begin(Add(1, 1));
     // A tick is 1 ms here.
     s.client(0).end_within(16 * MS, 1);

@@ -49,7 +49,7 @@ fn clients_follow_a_group_whose_nodes_are_all_replaced() {
                     settle(&mut s);
                     load.more(&mut s);
                     remove(&mut s, old);
-                    s.kill(old);
+                    s.node_mut(old).kill();
                     load.more(&mut s);
                     load.rest(&mut s);
                 }
@@ -84,7 +84,7 @@ fn an_idle_client_finds_the_group_through_one_known_node() {
             admit(&mut s, old + 3);
             settle(&mut s);
             remove(&mut s, old);
-            s.kill(old);
+            s.node_mut(old).kill();
             s.add(1, 1);
         }
         lead(&mut s, 4);
@@ -99,7 +99,7 @@ fn an_idle_client_finds_the_group_through_one_known_node() {
         admit(&mut s, 6);
         settle(&mut s);
         remove(&mut s, 3);
-        s.kill(3);
+        s.node_mut(3).kill();
         assert_eq!(s.client(1).value(Add(1, 1)), 6);
     }
 }
@@ -119,7 +119,7 @@ fn a_client_asks_another_node_for_the_members_if_the_first_one_dies() {
     s.add(1, 1);
     s.run_for(MS);
     assert!(questions.hits() > 0, "node 1 is asked, but does not receive the question");
-    s.kill(1);
+    s.node_mut(1).kill();
     s.until_another_leads(1);
     assert_eq!(s.add(1, 1), 3);
     s.run_for(SECOND);
@@ -146,7 +146,7 @@ fn a_node_started_from_a_snapshot_names_the_current_epoch() {
     admit(&mut s, 5);
     settle(&mut s);
     s.converge();
-    let epoch = s.members().expect("there is a leader").epoch;
+    let epoch = s.nodes().members().expect("there is a leader").epoch;
     let named = |s: &Scenario, id| {
         let world: &World = s;
         world.applier(id).map(|applier| (applier.membership_epoch(), applier.counters().writes_applied < 250))
@@ -156,7 +156,7 @@ fn a_node_started_from_a_snapshot_names_the_current_epoch() {
         s.add(1000 + register, 1);
     }
     s.converge();
-    s.kill(5);
-    s.start(5);
+    s.node_mut(5).kill();
+    s.node_mut(5).start();
     assert_eq!(named(&s, 5), Some((epoch, true)), "after it restarted from its own snapshot");
 }

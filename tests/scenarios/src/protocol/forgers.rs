@@ -24,7 +24,7 @@ type Heard = Rc<RefCell<Vec<(Party, Party, Bytes)>>>;
 fn listen(s: &mut Scenario, what: &'static str) -> Heard {
     let all = Heard::default();
     let heard = Rc::clone(&all);
-    s.lose_when(move |flight| {
+    s.network_mut().lose_when(move |flight| {
         let fits = flight.what == what && flight.from != Party::Raw;
         heard.borrow_mut().extend(fits.then(|| (flight.from, flight.to, flight.packet.clone())));
         false
@@ -79,11 +79,11 @@ fn does_harm(what: &'static str, has_keys: bool, seed: u64) -> bool {
         assert_eq!(through_protectors(&mut protectors, &genuine, &genuine).as_ref(), Some(&genuine));
         let arriving = if has_keys { through_protectors(&mut protectors, &genuine, &forged) } else { Some(forged) };
         if let Some(packet) = arriving.filter(|_| what != "append" || to == reached) {
-            s.send_raw(peer_address(from), peer_address(to), packet);
+            s.network_mut().send_raw(peer_address(from), peer_address(to), packet);
         }
     }
     s.run_for(5 * MS);
-    s.violation().is_some() || (1..=5).any(|node| s.commit(node) >= last || s.term(node) != term)
+    s.observer().violation().is_some() || (1..=5).any(|node| s.commit(node) >= last || s.term(node) != term)
 }
 
 #[test]
@@ -136,7 +136,7 @@ fn an_agg_commit_that_overtakes_its_append_counts_after_it() {
     s.run_for(MS);
     assert!(s.commit(late) < s.commit(leader));
     s.lose("agg_commit");
-    s.send_raw(peer_address(leader), peer_address(late), appends.take().remove(0).2);
+    s.network_mut().send_raw(peer_address(leader), peer_address(late), appends.take().remove(0).2);
     s.run_for(MS);
     assert_eq!(s.commit(late), s.commit(leader));
 }
@@ -181,7 +181,9 @@ fn a_captured_aggregator_commits_nothing() {
     forged.push(forge(&append, commit));
     for packet in forged {
         assert!(may_come_from_aggregator(&packet));
-        [leader, reached].into_iter().for_each(|to| s.send_raw(aggregator_address(), peer_address(to), packet.clone()));
+        for to in [leader, reached] {
+            s.network_mut().send_raw(aggregator_address(), peer_address(to), packet.clone());
+        }
     }
     s.run_for(MS);
     assert_eq!([leader, reached].map(|node| s.commit(node)), [last - 2; 2]);
@@ -191,7 +193,7 @@ fn a_captured_aggregator_commits_nothing() {
     let without_digest = [&[append[0], 8], &append[2..8], &append[usize::from(append[1])..]].concat();
     assert!(is_for_aggregator(&without_digest) && !may_come_from_aggregator(&without_digest));
     assert!(!may_come_from_aggregator(&newest(&acks)));
-    s.heal();
+    s.network_mut().heal();
     s.client(0).end(2);
     assert_eq!(s.get(1), 3);
 }
@@ -202,7 +204,7 @@ fn tags_of_an_earlier_term_count_for_nothing() {
     let commits = listen(&mut s, "agg_commit");
     call_pair(&mut s, 0, Add(1, 1));
     let (old, recorded) = (s.elect(), commits.borrow().last().unwrap().2.clone());
-    s.request_transfer(None).unwrap();
+    s.cluster_mut().request_transfer(None).unwrap();
     let leader = s.until_another_leads(old);
     s.run_for(50 * MS);
     let (term, arm) = (s.term(leader), s.aggregator(0).unwrap().arm_id(hovercraft_core::GroupId(1)).unwrap());
@@ -210,7 +212,7 @@ fn tags_of_an_earlier_term_count_for_nothing() {
         let Message::AggCommit(said) = message else { unreachable!() };
         (envelope.term, said.arm) = (term, arm);
     });
-    s.send_raw(aggregator_address(), peer_address(leader), forged);
+    s.network_mut().send_raw(aggregator_address(), peer_address(leader), forged);
     s.run_for(MS);
     assert!(s.counters(leader).agg_commit_indexes_ignored_unproved >= 2);
 }

@@ -44,18 +44,18 @@ fn a_forgetful_process_commits_nothing_with_a_deposed_leader() {
         s.until_another_leads(deposed);
         assert!(s.last(deposed) > shared);
 
-        s.kill(forgets);
+        s.node_mut(forgets).kill();
         if let Some(copy) = copy {
-            s.put_back_data(forgets, copy);
+            s.disk_mut(forgets).put_back(copy);
         }
-        s.isolate(forgets, &[]);
+        s.network_mut().isolate(forgets, &[]);
         // The last messages of the new leader must not reach the next process.
         s.run_for(MS);
-        s.start(forgets);
+        s.node_mut(forgets).start();
         for (_, _, packet) in
             sent.take().into_iter().filter(|sent| (sent.0, sent.1) == (deposed.into(), forgets.into()))
         {
-            s.send_raw(peer_address(deposed), peer_address(forgets), packet);
+            s.network_mut().send_raw(peer_address(deposed), peer_address(forgets), packet);
         }
         s.run_for(5 * MS);
         assert!(s.last(forgets) > shared, "the process has the entry of the deposed leader");
@@ -74,19 +74,19 @@ fn a_stale_store_does_not_count_through_the_aggregator() {
     let mut s = setup.registers();
     let [leader, forgets, other] = s.cast();
     assert_eq!(call_pair(&mut s, 0, Add(1, 1)), 1);
-    s.kill(forgets);
-    s.start(forgets);
+    s.node_mut(forgets).kill();
+    s.node_mut(forgets).start();
     s.run_for(100 * MS);
-    s.kill(forgets);
+    s.node_mut(forgets).kill();
     let copy = s.host(forgets).volume().copy();
-    s.start(forgets);
+    s.node_mut(forgets).start();
     s.run_for(100 * MS);
-    s.kill(forgets);
-    s.put_back_data(forgets, copy);
+    s.node_mut(forgets).kill();
+    s.disk_mut(forgets).put_back(copy);
     // Only the aggregator hears the stale store, and the entry is on no other follower.
     s.lose("*").from(forgets).not_to(Party::Aggregator(0));
     s.lose("append").to(other);
-    s.start(forgets);
+    s.node_mut(forgets).start();
     let before = s.last(leader);
     begin_pair(&mut s, 0, Add(1, 1));
     s.run_for(10 * MS);
@@ -102,13 +102,13 @@ fn forget_moves(is_durable: bool) -> (Scenario, u16) {
     assert_eq!(s.add(1, 1), 1);
     let copy = is_durable.then(|| s.host(forgets).volume().copy());
     for id in [other, leader] {
-        s.move_host(id);
+        s.node_mut(id).move_host();
         s.until("the log states the new address", states_addresses);
     }
     s.run_for(100 * MS);
-    s.kill(forgets);
+    s.node_mut(forgets).kill();
     if let Some(copy) = copy {
-        s.put_back_data(forgets, copy);
+        s.disk_mut(forgets).put_back(copy);
     }
     (s, forgets)
 }
@@ -118,7 +118,7 @@ fn forget_moves(is_durable: bool) -> (Scenario, u16) {
 fn a_forgetful_process_learns_from_moved_members_that_it_is_refused() {
     for is_durable in [true, false] {
         let (mut s, forgets) = forget_moves(is_durable);
-        s.start(forgets);
+        s.node_mut(forgets).start();
         s.until("the process stops", |world| world.host(forgets).stopped().is_some());
         match s.host(forgets).stopped() {
             Some(StopReason::StaleStore { .. }) => assert!(is_durable),
@@ -134,7 +134,7 @@ fn refusals_of_strangers_cause_no_endless_exchange() {
         let (mut s, forgets) = forget_moves(is_durable);
         s.lose("located|members").to(forgets);
         let (heartbeats, refusals) = (s.watch("heartbeat").to(forgets), s.watch("refused").to(forgets));
-        s.start(forgets);
+        s.node_mut(forgets).start();
         s.run_for(200 * MS);
         // Each heartbeat of a stranger causes one question, which is refused.
         assert!((1..2 * heartbeats.hits()).contains(&refusals.hits()), "{refusals:?} for {heartbeats:?}");

@@ -47,7 +47,7 @@ fn a_new_leader_orders_requests_that_the_old_one_never_received() {
     let mut s = Scenario::cluster(3).clients_send_once().registers();
     let [old, _, _] = s.cast();
     assert_eq!(s.add(1, 1), 1);
-    s.kill(old);
+    s.node_mut(old).kill();
     s.client(0).begin(Add(1, 1));
     s.client(0).end_within(SOON, 1);
     assert_eq!(s.get(1), 2);
@@ -74,10 +74,10 @@ fn requests_survive_a_change_of_leader_and_take_effect_once() {
         s.until("the old leader has ordered the requests", |world| {
             world.node(old).unwrap().consensus().log().last() == last + 50
         });
-        s.isolate(old, &[]);
+        s.network_mut().isolate(old, &[]);
         s.client(0).end_within(SOON, 50);
         assert_eq!(s.get(1), 51, "seed {seed}");
-        s.heal();
+        s.network_mut().heal();
         // Longer than requests stay in an unordered set.
         s.run_for(4 * SECOND);
         assert_eq!(s.counters(old).entries_replaced, 50, "seed {seed}");
@@ -96,19 +96,19 @@ fn a_restarted_in_memory_node_does_not_vote_again() {
     let mut s = Scenario::cluster(3).registers();
     let [first, _, _] = s.cast();
     // First let all nodes hear each other, so that each knows the process of the others.
-    s.isolate(first, &[]);
+    s.network_mut().isolate(first, &[]);
     let second = s.until_another_leads(first);
-    s.heal();
+    s.network_mut().heal();
     s.converge();
-    s.isolate(second, &[]);
+    s.network_mut().isolate(second, &[]);
     let third = s.until_another_leads(second);
     let voter = (1..=3).find(|id| ![second, third].contains(id)).unwrap();
     let term = s.term(third);
     assert!(s.term(second) < term, "this candidate does not know the latest term");
-    s.kill(voter);
-    s.heal();
-    s.isolate(third, &[]);
-    s.start(voter);
+    s.node_mut(voter).kill();
+    s.network_mut().heal();
+    s.network_mut().isolate(third, &[]);
+    s.node_mut(voter).start();
     s.until("the voter is refused, because its process is a new one", |world| world.host(voter).stopped().is_some());
     s.run_for(500 * MS);
     assert_ne!(s.node(second).unwrap().consensus().role(), Role::Leader, "the second vote in one term must not count");
@@ -123,8 +123,8 @@ fn a_restarted_in_memory_node_inherits_no_votes() {
     let votes = s.hold("vote_reply").to(1);
     s.until("a pre-vote for n1 is on its way", |_| votes.hits() > 0);
     s.run_for(MS);
-    s.kill(1);
-    s.start(1);
+    s.node_mut(1).kill();
+    s.node_mut(1).start();
     let asked = s.watch("vote").from(1);
     s.until("the second process asks for pre-votes", |_| asked.hits() > 0);
     s.release(&votes);
@@ -142,12 +142,12 @@ fn a_follower_that_forgot_its_acknowledgements_elects_no_leader() {
         s.lose("state_hash");
         let [leader, forgets, other] = s.cast();
         s.run_for(100 * MS);
-        s.isolate(other, &[]);
+        s.network_mut().isolate(other, &[]);
         assert_eq!(s.add(1, 1), 1);
-        s.kill(forgets);
-        s.heal();
-        s.isolate(leader, &[]);
-        s.start(forgets);
+        s.node_mut(forgets).kill();
+        s.network_mut().heal();
+        s.network_mut().isolate(leader, &[]);
+        s.node_mut(forgets).start();
         s.until("the follower is refused, because its process is a new one", |world| {
             world.host(forgets).stopped().is_some()
         });
@@ -157,7 +157,7 @@ fn a_follower_that_forgot_its_acknowledgements_elects_no_leader() {
             Role::Leader,
             "seed {seed}: a node without its old state must not elect a leader"
         );
-        s.heal();
+        s.network_mut().heal();
         assert_eq!(s.get(1), 1, "seed {seed}");
     }
 }
@@ -174,7 +174,7 @@ fn a_deposed_leader_serves_no_stale_read_after_a_pause() {
     let [old, n2, n3] = s.cast();
     assert_eq!(s.client(1).value(Set(1, 10)), 0);
     assert_eq!(s.get(1), 10);
-    s.pause(old);
+    s.node_mut(old).pause();
     // The old leader does not hear the other nodes, not even after the pause.
     let news: Vec<Rule> = [n2, n3].map(|id| s.lose("*").from(id).to(old)).into();
     s.until_another_leads(old);
@@ -183,7 +183,7 @@ fn a_deposed_leader_serves_no_stale_read_after_a_pause() {
     let requests = s.hold("request").from(Party::Client(1)).not_to(old);
     s.client(1).begin(Get(1));
     s.run_for(MS);
-    s.resume(old);
+    s.node_mut(old).resume();
     s.run_for(MS);
     s.release(&requests);
     news.iter().for_each(|rule| s.stop(rule));
@@ -199,7 +199,7 @@ fn a_leader_that_receives_no_acknowledgements_is_replaced() {
     let [old, n2, n3, n4, n5] = s.cast();
     assert_eq!(s.add(1, 1), 1);
     for id in [n2, n3, n4, n5] {
-        s.block(Party::Node(id), Party::Node(old));
+        s.network_mut().block(Party::Node(id), Party::Node(old));
     }
     s.until_another_leads(old);
     assert_eq!(s.add(1, 1), 2);
@@ -214,8 +214,8 @@ fn a_connected_majority_replaces_a_leader_that_reaches_one_of_its_nodes() {
         let [old, a, b, both, alone] = s.cast();
         assert_eq!(s.add(1, 1), 1);
         for (one, other) in [(old, a), (old, b), (alone, old), (alone, a), (alone, b), (alone, both)] {
-            s.block(Party::Node(one), Party::Node(other));
-            s.block(Party::Node(other), Party::Node(one));
+            s.network_mut().block(Party::Node(one), Party::Node(other));
+            s.network_mut().block(Party::Node(other), Party::Node(one));
         }
         s.until_another_leads(old);
         for expected in 2..=9 {
@@ -232,8 +232,8 @@ fn a_cut_link_causes_one_election_at_most() {
         let mut s = Scenario::cluster(3).seed(seed).registers();
         let [leader, cut, _] = s.cast();
         let term = s.term(leader);
-        s.block(Party::Node(leader), Party::Node(cut));
-        s.block(Party::Node(cut), Party::Node(leader));
+        s.network_mut().block(Party::Node(leader), Party::Node(cut));
+        s.network_mut().block(Party::Node(cut), Party::Node(leader));
         for expected in 1..=15 {
             assert_eq!(s.add(1, 1), expected, "seed {seed}");
             s.run_for(200 * MS);

@@ -29,9 +29,9 @@ fn a_short_session_survives_a_deaf_leader_after_slow_answers() {
     });
     let mut s = cluster.registers();
     let leader = s.elect();
-    s.block(Party::Client(0), Party::Node(leader));
+    s.network_mut().block(Party::Client(0), Party::Node(leader));
     assert_eq!(s.add(1, 1), 1);
-    let session = |s: &Scenario| s.clients().next().and_then(|client| client.core().session());
+    let session = |s: &Scenario| s.clients().iter().next().and_then(|client| client.core().session());
     let first = session(&s);
     s.run_for(expiry * 10);
     assert_eq!(s.add(1, 1), 2);
@@ -68,7 +68,7 @@ fn a_late_reply_to_a_direct_read_does_not_extend_a_lease() {
     s.elect();
     assert_eq!(s.add(1, 1), 1);
     s.run_for(EXPIRY / 20);
-    let until = |s: &Scenario| s.clients().next().and_then(|client| client.session_until());
+    let until = |s: &Scenario| s.clients().iter().next().and_then(|client| client.session_until());
     let (before, replies) = (until(&s), s.hold("response"));
     s.client(0).begin(Get(1));
     s.lose("request");

@@ -25,8 +25,8 @@ fn cluster(nodes: u16, durable: bool) -> Scenario {
 fn writes(s: &mut Scenario, count: usize) -> Vec<(Duration, Completion)> {
     let write = |_| {
         s.client(0).begin(Add(1, 1));
-        s.until("the write has ended", |world| world.has_completions_of(0));
-        let (at, completion) = s.completions(0).remove(0);
+        s.until("the write has ended", |world| world.clients().has_completions_of(0));
+        let (at, completion) = s.client_mut(0).take_completions().remove(0);
         (at.since(completion.submitted), completion)
     };
     (0..count).map(write).collect()
@@ -56,7 +56,7 @@ fn a_follower_of_three_answers_in_three_hops_and_otherwise_the_leader_in_four() 
 fn a_distant_follower_loses_the_tie() {
     let mut s = cluster(3, false);
     let (far, _) = replier(&mut s);
-    s.set_distance(Party::Node(far), 2 * HOP);
+    s.network_mut().set_distance(Party::Node(far), 2 * HOP);
     writes(&mut s, 200);
     let (node, hops) = replier(&mut s);
     assert!(node != far && hops == 3, "n{node} answers in {hops} hops");
@@ -71,9 +71,9 @@ fn a_replier_that_dies_or_pauses_costs_one_timeout_at_most() {
             s.client(0).begin(Add(1, 1));
             s.run_for(delay);
             if dies {
-                s.kill(node)
+                s.node_mut(node).kill()
             } else {
-                s.pause(node)
+                s.node_mut(node).pause()
             }
             let first = s.client(0).end(1)[0].attempts - 1;
             let later: u32 = writes(&mut s, 200).iter().map(|(_, done)| done.attempts - 1).sum();

@@ -20,12 +20,12 @@ fn narrow(clients: usize) -> Setup {
 /// Offers the load of `setup` for a time.
 fn run(experiment: &mut Experiment, setup: &Setup, pace: Pace, time: Duration) -> Measurement {
     let span = experiment.offer(&[setup.flow(pace)], time);
-    assert_eq!((experiment.world().violation(), experiment.elections()), (None, 0));
+    assert_eq!((experiment.world().observer().violation(), experiment.elections()), (None, 0));
     experiment.measure(&span, 0)
 }
 
 fn sum(experiment: &Experiment, counter: fn(&ClientCounters) -> u64) -> u64 {
-    experiment.world().clients().map(|client| counter(client.counters())).sum()
+    experiment.world().clients().iter().map(|client| counter(client.counters())).sum()
 }
 
 /// §3.2 [a reply that is longer than the queue of a link is repeated without end]
@@ -47,7 +47,7 @@ fn a_long_reply_does_not_fill_the_queue_of_a_link() {
 fn only_the_lost_packets_of_a_reply_are_sent_again() {
     let setup = Setup { kind: Kind::Read, reply_len: 300_000, ..narrow(1) };
     let mut experiment = Experiment::new(&setup);
-    experiment.world_mut().set_network(NetworkConfig { loss: 0.02, ..setup.world.network });
+    experiment.world_mut().network_mut().set_config(NetworkConfig { loss: 0.02, ..setup.world.network });
     let measured = run(&mut experiment, &setup, Pace::InFlight(1), 2 * SECOND);
     let received = sum(&experiment, |counters| counters.packets_received);
     assert!(measured.answered() >= 8 && received < (measured.answered() + 1) * 280, "{measured}, {received} packets");
@@ -58,7 +58,7 @@ fn only_the_lost_packets_of_a_reply_are_sent_again() {
 fn a_client_retransmits_its_request_when_its_pulls_get_no_reply() {
     let setup = Setup { kind: Kind::Read, reply_len: 100_000, ..narrow(1) };
     let (mut experiment, first) = (Experiment::new(&setup), Cell::new(None));
-    experiment.world_mut().lose_when(move |flight| {
+    experiment.world_mut().network_mut().lose_when(move |flight| {
         let is_long = flight.what == "response" && flight.packet.len() > 1000;
         let (replier, sent) = first.get().unwrap_or((flight.from, 0));
         let is_from_first = is_long && flight.from == replier;
@@ -88,7 +88,7 @@ fn long_requests_that_wait_on_a_link_are_not_repeated() {
 fn only_the_lost_packets_of_a_request_are_sent_again() {
     let setup = Setup { len: 60_000, ..narrow(1) };
     let mut experiment = Experiment::new(&setup);
-    experiment.world_mut().set_network(NetworkConfig { loss: 0.01, ..setup.world.network });
+    experiment.world_mut().network_mut().set_config(NetworkConfig { loss: 0.01, ..setup.world.network });
     let measured = run(&mut experiment, &setup, Pace::InFlight(1), 2 * SECOND);
     let sent = sum(&experiment, |counters| counters.packets_sent);
     assert!(measured.answered() >= 30 && sent < (measured.answered() + 1) * 60, "{measured}, {sent} packets");
@@ -102,7 +102,7 @@ fn a_long_body_is_fetched_although_one_of_its_packets_is_always_lost() {
     let setup = Setup { len: 60_000, ..Setup::new(1, 1, Duration::ZERO) };
     let mut experiment = Experiment::new(&setup);
     let (leader, mut packets) = (Party::Node(experiment.world_mut().elect()), [0; 4]);
-    experiment.world_mut().lose_when(move |flight| match flight.to {
+    experiment.world_mut().network_mut().lose_when(move |flight| match flight.to {
         Party::Node(id) if flight.to != leader && flight.what == "fragment" => {
             packets[usize::from(id)] += 1;
             packets[usize::from(id)] % 31 == 0

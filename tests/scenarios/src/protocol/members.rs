@@ -33,11 +33,11 @@ fn a_learner_catches_up_from_the_log_and_becomes_a_voter() {
     s.converge();
     assert_eq!(voters(&s), [1, 2, 3, 4]);
     // Node 4 counts now: two of four nodes are not a majority.
-    s.kill(leader);
+    s.node_mut(leader).kill();
     s.until_another_leads(leader);
     assert_eq!(s.get(1), 400);
     let follower = if s.leader() == Some(n2) { n3 } else { n2 };
-    s.kill(follower);
+    s.node_mut(follower).kill();
     s.run_for(500 * MS);
     s.client(0).begin(Add(1, 1));
     s.run_for(100 * MS);
@@ -51,17 +51,17 @@ fn learners_neither_vote_nor_lead() {
     let mut s = group(2, 2).registers();
     let [leader, other] = s.cast();
     for spare in [3, 4] {
-        s.repeat("the node is admitted", |world| world.admit(spare, false));
+        s.repeat("the node is admitted", |world| world.cluster_mut().admit(spare, false));
     }
     assert_eq!(s.add(1, 1), 1);
     settle(&mut s);
     s.converge();
     assert_eq!(voters(&s), [1, 2]);
-    s.kill(other);
+    s.node_mut(other).kill();
     s.client(0).begin(Add(1, 1));
     s.run_for(300 * MS);
     assert_eq!(outstanding(&s), 1, "one of two voters cannot commit, whatever learners acknowledge");
-    s.kill(leader);
+    s.node_mut(leader).kill();
     s.run_for(500 * MS);
     assert_eq!(s.leader(), None, "learners do not lead");
 }
@@ -89,19 +89,19 @@ fn a_node_removed_while_cut_off_causes_no_election() {
     for is_durable in [false, true] {
         let mut s = if is_durable { group(3, 0).durable() } else { group(3, 0) }.registers();
         let [leader, leaves, _] = s.cast();
-        s.isolate(leaves, &[]);
+        s.network_mut().isolate(leaves, &[]);
         remove(&mut s, leaves);
         assert_eq!(s.add(1, 1), 1);
         s.run_for(300 * MS);
         let term = s.term(leader);
-        s.heal();
+        s.network_mut().heal();
         s.until("the removed node stops", |world| {
             matches!(world.host(leaves).stopped(), Some(StopReason::Removed { .. }))
         });
         s.run_for(300 * MS);
         assert_eq!((s.leader(), s.term(leader)), (Some(leader), term), "there was no election");
         if is_durable {
-            s.start(leaves);
+            s.node_mut(leaves).start();
             s.until("the removed node stops again", |world| world.host(leaves).stopped().is_some());
         }
         assert_eq!(s.get(1), 1);
@@ -121,21 +121,21 @@ fn a_leader_that_forgot_a_removal_can_complete_it() {
         let mut s = group(2, 1).durable().seed(seed).registers();
         let [leader, leaves] = s.cast();
         // With this learner the leader continues to send its Appends to all nodes.
-        s.repeat("a learner is admitted", |world| world.admit(3, false));
+        s.repeat("a learner is admitted", |world| world.cluster_mut().admit(3, false));
         assert_eq!(s.add(1, 1), 1);
         s.converge();
         s.host_mut(leader).volume_mut().set_speed(DiskConfig { latency: 20 * MS, jitter: Duration::ZERO });
         s.repeat("the removal is in the leader's log", |world| {
-            _ = world.remove(leaves);
+            _ = world.cluster_mut().remove(leaves);
             let members = world.node(leader).expect("the node runs").membership();
             Ok(members.of_node(NodeId(leaves)).is_none().then_some(()))
         });
         s.run_for(MS);
-        s.kill(leader);
-        s.start(leader);
+        s.node_mut(leader).kill();
+        s.node_mut(leader).start();
         forgotten += u32::from(s.node(leader).expect("the node runs").membership().of_node(NodeId(leaves)).is_some());
         assert_eq!(s.add(1, 1), 2);
-        s.until("the removal is complete", |world| world.members_settled());
+        s.until("the removal is complete", |world| world.nodes().members_settled());
         assert_eq!(voters(&s), [leader]);
     }
     // The entry may also have reached the disk although it was not synced. So not every seed loses
@@ -150,7 +150,7 @@ fn a_leader_transfers_leadership_before_it_is_removed() {
     let mut s = group(3, 0).registers();
     let [old, n2, n3] = s.cast();
     assert_eq!(s.add(1, 1), 1);
-    assert_eq!(s.remove(old), Err(CommandError::NotNow));
+    assert_eq!(s.cluster_mut().remove(old), Err(CommandError::NotNow));
     s.client(0).begin_many(20, Add(1, 1));
     remove(&mut s, old);
     s.client(0).end(20);
@@ -166,7 +166,7 @@ fn a_dead_node_can_be_replaced() {
     let mut s = group(3, 1).registers();
     let [_, dead, _] = s.cast();
     assert_eq!(s.add(1, 1), 1);
-    s.kill(dead);
+    s.node_mut(dead).kill();
     remove(&mut s, dead);
     admit(&mut s, 4);
     settle(&mut s);
@@ -192,7 +192,7 @@ fn all_nodes_can_be_replaced_under_load() {
                 settle(&mut s);
                 load.more(&mut s);
                 remove(&mut s, old);
-                s.kill(old);
+                s.node_mut(old).kill();
             }
             load.finish(&mut s);
             settle(&mut s);
@@ -210,14 +210,14 @@ fn a_restarted_in_memory_node_joins_as_its_next_incarnation() {
     let [_, forgets, other] = s.cast();
     for round in 1..=3u32 {
         assert_eq!(s.add(1, 1), u64::from(round));
-        s.kill(forgets);
+        s.node_mut(forgets).kill();
         let me = admit(&mut s, forgets);
         assert_eq!(me, MemberId::new(NodeId(forgets), Incarnation(round + 1)));
         settle(&mut s);
         s.converge();
     }
     // The group needs this node's vote now.
-    s.kill(other);
+    s.node_mut(other).kill();
     assert_eq!(s.add(1, 1), 4);
 }
 
@@ -231,11 +231,11 @@ fn a_group_is_not_ready_before_a_replaced_node_has_its_vote() {
         Overview::new(world.node(leader).expect("the leader runs").members_report(), statuses.collect())
     };
     s.until("all members are ready", |world| overview(world).unready(None).is_empty());
-    s.kill(forgets);
+    s.node_mut(forgets).kill();
     for step in 0.. {
         assert!(step < 100_000, "the node becomes ready");
         if s.node(forgets).is_none() && step % 2000 == 0 {
-            _ = s.admit(forgets, true);
+            _ = s.cluster_mut().admit(forgets, true);
         }
         s.run_for(5 * US);
         let has_vote = s.node(forgets).is_some_and(|node| {
@@ -248,7 +248,7 @@ fn a_group_is_not_ready_before_a_replaced_node_has_its_vote() {
             break;
         }
     }
-    s.kill(other);
+    s.node_mut(other).kill();
     assert_eq!(s.add(1, 1), 1);
 }
 
@@ -258,7 +258,7 @@ fn a_group_is_not_ready_before_a_replaced_node_has_its_vote() {
 fn a_node_that_waits_for_its_vote_is_not_ready() {
     let mut s = group(3, 2).registers();
     let [_, n2, n3] = s.cast();
-    s.repeat("the learner is admitted", |world| world.admit(4, false));
+    s.repeat("the learner is admitted", |world| world.cluster_mut().admit(4, false));
     s.until("the learner is ready", |world| world.node(4).is_some_and(|node| node.ready_until().is_some()));
     admit(&mut s, 5);
     // Without a majority the leader cannot commit the promotion, but it still sends heartbeats.
@@ -280,9 +280,9 @@ fn a_leader_that_lost_its_state_can_rejoin_and_lead() {
         let mut s = if is_durable { group(3, 0).durable() } else { group(3, 0) }.registers();
         let [old, _, _] = s.cast();
         assert_eq!(s.add(1, 1), 1);
-        s.kill(old);
+        s.node_mut(old).kill();
         if is_durable {
-            s.replace_disk(old);
+            s.disk_mut(old).replace();
         }
         s.until_another_leads(old);
         admit(&mut s, old);
@@ -303,20 +303,23 @@ fn a_majority_that_lost_its_state_decides_nothing() {
     let mut s = group(3, 0).registers();
     let [remembers, n2, n3] = s.cast();
     assert_eq!(s.add(1, 1), 1);
-    s.kill(n2);
-    s.kill(n3);
+    s.node_mut(n2).kill();
+    s.node_mut(n3).kill();
     s.client(0).begin(Add(1, 1));
     for _ in 0..100 {
         for id in [n2, n3] {
-            assert!(!s.admit(id, true).is_ok_and(|me| me.is_some()), "without a majority no node can be admitted");
+            assert!(
+                !s.cluster_mut().admit(id, true).is_ok_and(|me| me.is_some()),
+                "without a majority no node can be admitted"
+            );
         }
         s.run_for(10 * MS);
     }
     assert_eq!(outstanding(&s), 1, "nothing can be committed");
     assert_eq!(s.commit(remembers), s.node(remembers).unwrap().applied());
     // The two nodes start under their old identities. The third node must refuse them.
-    s.start(n2);
-    s.start(n3);
+    s.node_mut(n2).start();
+    s.node_mut(n3).start();
     s.until("both nodes are refused and stop", |world| {
         world.host(n2).stopped().is_some() && world.host(n3).stopped().is_some()
     });
@@ -351,24 +354,29 @@ fn impossible_changes_are_refused_with_a_reason() {
     s.elect();
     let because = |error: ChangeError| CommandError::Change(error);
     let [n1, n2] = [1, 2].map(|id| MemberId::new(NodeId(id), Incarnation(1)));
-    assert_eq!(s.remove(1), Err(because(ChangeError::LastVoter(n1))));
-    assert_eq!(s.remove(9), Err(because(ChangeError::Unknown(NodeId(9)))));
-    assert_eq!(s.request_transfer(Some(9)), Err(because(ChangeError::Unknown(NodeId(9)))));
-    s.repeat("the node is admitted", |world| world.admit(2, false));
-    assert_eq!(s.request_transfer(Some(2)), Err(because(ChangeError::NotVoter(n2))));
-    let there = s.command(|node, now| node.admit(now, &Applicant::announced(NodeId(3), addresses(2), false)));
+    assert_eq!(s.cluster_mut().remove(1), Err(because(ChangeError::LastVoter(n1))));
+    assert_eq!(s.cluster_mut().remove(9), Err(because(ChangeError::Unknown(NodeId(9)))));
+    assert_eq!(s.cluster_mut().request_transfer(Some(9)), Err(because(ChangeError::Unknown(NodeId(9)))));
+    s.repeat("the node is admitted", |world| world.cluster_mut().admit(2, false));
+    assert_eq!(s.cluster_mut().request_transfer(Some(2)), Err(because(ChangeError::NotVoter(n2))));
+    let there =
+        s.cluster_mut().command(|node, now| node.admit(now, &Applicant::announced(NodeId(3), addresses(2), false)));
     assert_eq!(there, Err(because(ChangeError::AddressTaken(n2))));
-    assert_eq!(s.remove(1), Err(because(ChangeError::LastVoter(n1))), "a learner does not count as a voter");
+    assert_eq!(
+        s.cluster_mut().remove(1),
+        Err(because(ChangeError::LastVoter(n1))),
+        "a learner does not count as a voter"
+    );
     remove(&mut s, 2);
-    s.kill(2);
+    s.node_mut(2).kill();
     admit(&mut s, 2);
     settle(&mut s);
     // While a change is in progress, others are refused. It cannot be committed without the
     // acknowledgements of node 2.
     let acks = s.lose("append_ack").from(2);
-    assert_eq!(s.admit(3, true), Ok(None));
-    assert_eq!(s.admit(3, true), Err(because(ChangeError::UnderWay)));
-    assert_eq!(s.remove(2), Err(because(ChangeError::UnderWay)));
+    assert_eq!(s.cluster_mut().admit(3, true), Ok(None));
+    assert_eq!(s.cluster_mut().admit(3, true), Err(because(ChangeError::UnderWay)));
+    assert_eq!(s.cluster_mut().remove(2), Err(because(ChangeError::UnderWay)));
     s.stop(&acks);
     settle_except(&mut s, 3);
 }
@@ -379,18 +387,18 @@ fn impossible_changes_are_refused_with_a_reason() {
 fn a_removal_that_would_leave_no_majority_is_refused() {
     let mut s = group(3, 0).registers();
     let [leader, dead, other] = s.cast();
-    s.kill(dead);
+    s.node_mut(dead).kill();
     s.run_for(200 * MS);
-    let refused = s.remove(other);
+    let refused = s.cluster_mut().remove(other);
     assert!(
         matches!(refused, Err(CommandError::Change(ChangeError::NoQuorum(id, 1, 2))) if id.node() == NodeId(other)),
         "{refused:?}"
     );
     assert_eq!(s.add(1, 1), 1, "the group still works");
     // The same holds for a new leader, which has not noticed yet that a node is missing.
-    s.request_transfer(Some(other)).unwrap();
+    s.cluster_mut().request_transfer(Some(other)).unwrap();
     let new = s.until_another_leads(leader);
-    assert!(s.remove(leader).is_err());
+    assert!(s.cluster_mut().remove(leader).is_err());
     assert_eq!(s.leader(), Some(new));
     assert_eq!(s.add(1, 1), 2);
 }
@@ -407,8 +415,8 @@ fn a_leader_that_is_cut_off_is_no_source_for_a_backup() {
     };
     assert!(seen_at(&s, old, &[1, 2, 3]).confirmed_leader().is_ok());
     // The followers take the broken connections for the end of the leader, and elect another at once.
-    s.isolate(old, &[]);
-    (1..=3).filter(|id| *id != old).for_each(|id| s.break_connection(id, old));
+    s.network_mut().isolate(old, &[]);
+    (1..=3).filter(|id| *id != old).for_each(|id| s.node_mut(id).break_connection(old));
     s.until_another_leads(old);
     assert_eq!(s.add(1, 1), 1);
     let overview = seen_at(&s, old, &[old]);

@@ -21,17 +21,17 @@ fn a_commit_notice_commits_nothing_in_a_divergent_log() {
     let last = s.last(f);
     s.client(0).begin(Set(1, 100));
     s.until("only F has the entry", |world| world.node(f).unwrap().consensus().log().last() > last);
-    s.heal();
-    s.isolate(old, &[]);
-    s.isolate(f, &[]);
+    s.network_mut().heal();
+    s.network_mut().isolate(old, &[]);
+    s.network_mut().isolate(f, &[]);
     s.until("one of the other three nodes leads", |world| {
         world.leader().is_some_and(|leader| leader != old && leader != f)
     });
     let new = s.leader().unwrap();
     s.client(1).value(Add(1, 10));
     s.client(1).value(Add(1, 10));
-    s.heal();
-    s.isolate(old, &[]);
+    s.network_mut().heal();
+    s.network_mut().isolate(old, &[]);
     let appends = s.lose("append").to(f);
     let heard = s.watch("heartbeat|commit_notice").from(new).to(f);
     let commit = s.commit(f);
@@ -40,7 +40,7 @@ fn a_commit_notice_commits_nothing_in_a_divergent_log() {
     assert_eq!(s.leader(), Some(new));
     assert_eq!(s.commit(f), commit, "F must not commit an entry that it cannot have verified");
     s.stop(&appends);
-    s.heal();
+    s.network_mut().heal();
     s.converge();
 }
 

@@ -22,7 +22,7 @@ fn all_nodes_move_one_after_the_other_and_no_request_fails() {
         s.elect();
         let mut count = 0;
         for id in 1..=3 {
-            s.move_host(id);
+            s.node_mut(id).move_host();
             for _ in 0..20 {
                 s.client(0).begin(Add(1, 1));
                 s.client(1).begin(Get(1));
@@ -46,15 +46,15 @@ fn a_restarted_group_finds_itself_at_new_addresses() {
     assert_eq!(s.add(1, 1), 1);
     s.run_for(300 * MS);
     for id in 1..=3 {
-        s.kill(id);
-        s.move_host(id);
+        s.node_mut(id).kill();
+        s.node_mut(id).move_host();
     }
     for id in 1..=3 {
-        s.start(id);
+        s.node_mut(id).start();
     }
     for to in 1..=3 {
         for of in 1..=3 {
-            s.tell_address(to, of);
+            s.node_mut(to).tell_address(of);
         }
     }
     s.until("a node leads", |world| world.leader().is_some());
@@ -81,12 +81,12 @@ fn a_repeated_datagram_does_not_move_a_member() {
     s.run_for(100 * MS);
     let packet = seen.take().expect("a follower acknowledges heartbeats");
     let to = peer_address(leader);
-    s.send_raw(thief, to, packet);
+    s.network_mut().send_raw(thief, to, packet);
     s.run_for(100 * MS);
-    assert_eq!(s.mailbox(thief).len(), 1, "the stranger gets one question");
+    assert_eq!(s.network_mut().mailbox(thief).len(), 1, "the stranger gets one question");
     assert_eq!(s.add(1, 1), 2);
     s.run_for(100 * MS);
-    assert_eq!(s.mailbox(thief).len(), 0, "and nothing else");
+    assert_eq!(s.network_mut().mailbox(thief).len(), 0, "and nothing else");
 }
 
 /// §7.14 [a NAT gives each reply of a member another port]
@@ -100,15 +100,15 @@ fn a_member_that_always_answers_from_elsewhere_is_asked_only_twice() {
         *there.borrow_mut() = Some(flight.packet.to_vec());
         true
     });
-    s.move_host(follower);
+    s.node_mut(follower).move_host();
     s.until("the log states the new address", states_addresses);
     let mut located = seen.take().expect("the member has proved its address");
     let mut questions = 0;
     for port in 9100..9110 {
         let source = Address::v4(Ipv4Addr::new(10, 9, 0, 9), port);
-        s.send_raw(source, peer_address(leader), located.clone().into());
+        s.network_mut().send_raw(source, peer_address(leader), located.clone().into());
         s.run_for(MS);
-        let Some(locate) = s.mailbox(source).pop() else { break };
+        let Some(locate) = s.network_mut().mailbox(source).pop() else { break };
         questions += 1;
         // The number is the end of a Locate, and has the same place in a Located.
         let number = locate.len() - 8..locate.len();
@@ -126,9 +126,9 @@ fn nodes_clients_and_the_gateway_follow_when_all_nodes_move_at_once() {
         .registers();
     s.elect();
     assert_eq!(s.add(1, 1), 1);
-    (1..=3).for_each(|id| s.move_host(id));
+    (1..=3).for_each(|id| s.node_mut(id).move_host());
     s.run_for(500 * MS);
-    s.publish_addresses();
+    s.cluster_mut().publish_addresses();
     assert_eq!(s.add(1, 1), 2);
     s.until("the log states the new addresses", states_addresses);
     s.until("the gateway knows them", |world| world.gateway().is_some_and(|gateway| gateway.epoch() > 1));
@@ -140,10 +140,10 @@ fn a_process_without_state_is_refused_at_a_new_address() {
     let mut s = Scenario::cluster(3).registers();
     let [leader, follower, _] = s.cast();
     s.run_for(300 * MS);
-    s.kill(follower);
-    s.move_host(follower);
-    s.start(follower);
-    s.publish_addresses();
+    s.node_mut(follower).kill();
+    s.node_mut(follower).move_host();
+    s.node_mut(follower).start();
+    s.cluster_mut().publish_addresses();
     s.until("the process is refused", |world| world.host(follower).stopped().is_some());
     assert_eq!(s.node(leader).expect("it runs").membership().epoch, 1);
 }

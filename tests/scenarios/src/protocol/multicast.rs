@@ -19,7 +19,7 @@ fn a_group_works_without_multicast() {
             s.elect();
             assert_eq!(s.add(1, 1), 1);
         }
-        let rule = s.lose_when(|flight| flight.via == Via::Group);
+        let rule = s.network_mut().lose_when(|flight| flight.via == Via::Group);
         s.until("a node leads", |world| world.leader().is_some());
         s.run_for(SECOND);
         let leader = s.leader().expect("a node leads");
@@ -35,7 +35,7 @@ fn a_group_works_without_multicast() {
         assert_eq!((s.leader(), s.term(leader)), (Some(leader), term), "there was no election");
 
         // It works again, so the copies end.
-        s.remove_rule(rule);
+        s.network_mut().remove_rule(rule);
         s.run_for(SECOND);
         let copies = s.counters(leader).multicast_copies_sent;
         assert!(copies > 0);
@@ -62,8 +62,9 @@ fn clients_and_gateways_send_copies_only_while_a_node_needs_them() {
             Scenario::cluster(3).with(|config| (config.client.remote, config.gateway) = (true, gateway)).registers();
         let [_, deaf, other] = s.cast();
         work(&mut s, 1);
-        let rule =
-            s.lose_when(move |flight| (flight.from, flight.to, flight.via) == (sender, Party::Node(deaf), Via::Group));
+        let rule = s
+            .network_mut()
+            .lose_when(move |flight| (flight.from, flight.to, flight.via) == (sender, Party::Node(deaf), Via::Group));
         work(&mut s, 1);
         let waste =
             |s: &Scenario| [deaf, other].map(|id| (s.counters(id).bodies_fetched, s.counters(id).requests_duplicate));
@@ -71,7 +72,7 @@ fn clients_and_gateways_send_copies_only_while_a_node_needs_them() {
         work(&mut s, 1);
         assert!(before[0].0 > 0);
         assert_eq!(waste(&s), before, "{sender:?}: each request arrives once");
-        s.remove_rule(rule);
+        s.network_mut().remove_rule(rule);
         work(&mut s, 1);
         let before = waste(&s);
         work(&mut s, 1);
@@ -95,12 +96,12 @@ fn an_aggregator_works_without_multicast() {
             s.run_for(10 * MS);
         }
     };
-    let rule = s.lose_when(|flight| (flight.to, flight.via) == (Party::Aggregator(0), Via::Group));
+    let rule = s.network_mut().lose_when(|flight| (flight.to, flight.via) == (Party::Aggregator(0), Via::Group));
     work(&mut s, 1);
     let before = s.counters(leader).agg_commits_received;
     work(&mut s, 1);
     assert!(s.counters(leader).agg_commits_received >= before + 100);
-    s.remove_rule(rule);
+    s.network_mut().remove_rule(rule);
     work(&mut s, 5);
     let copied = |s: &Scenario| s.aggregator(0).expect("it runs").totals().appends_forwarded;
     let before = copied(&s);

@@ -36,7 +36,7 @@ impl Load {
 
     fn take(&mut self, s: &mut Scenario) {
         for client in 0..2 {
-            for (_, completion) in s.completions(client) {
+            for (_, completion) in s.client_mut(client).take_completions() {
                 assert!(matches!(completion.outcome, Outcome::Ok(_)), "{:?}", completion.outcome);
                 self.ended += 1;
             }
@@ -60,7 +60,7 @@ impl Load {
 /// Admits a node and starts it.
 #[track_caller]
 pub(super) fn admit(s: &mut Scenario, id: u16) -> MemberId {
-    s.repeat("the node is admitted", |world| world.admit(id, true))
+    s.repeat("the node is admitted", |world| world.cluster_mut().admit(id, true))
 }
 
 /// Removes a node.
@@ -71,18 +71,18 @@ pub(super) fn remove(s: &mut Scenario, id: u16) {
 
 /// Tries once more to remove a node. Returns `Some` when the removal is complete.
 pub(super) fn removed(world: &mut World, id: u16) -> Result<Option<()>, CommandError> {
-    let is_member = world.members().is_some_and(|members| members.of_node(NodeId(id)).is_some());
+    let is_member = world.nodes().members().is_some_and(|members| members.of_node(NodeId(id)).is_some());
     if is_member {
-        world.remove(id)?;
+        world.cluster_mut().remove(id)?;
     }
-    Ok((!is_member && world.members_settled()).then_some(()))
+    Ok((!is_member && world.nodes().members_settled()).then_some(()))
 }
 
 /// Transfers leadership to a node.
 #[track_caller]
 pub(super) fn lead(s: &mut Scenario, id: u16) {
     s.repeat("the node leads", |world| {
-        world.request_transfer(Some(id))?;
+        world.cluster_mut().request_transfer(Some(id))?;
         Ok((world.leader() == Some(id)).then_some(()))
     });
 }
@@ -90,27 +90,27 @@ pub(super) fn lead(s: &mut Scenario, id: u16) {
 /// Waits until no membership change is in progress and all future voters vote.
 #[track_caller]
 pub(super) fn settle(s: &mut Scenario) {
-    s.until("no membership change is in progress", World::members_settled);
+    s.until("no membership change is in progress", |world| world.nodes().members_settled());
 }
 
 /// Same as [`settle`], for a node that was admitted but not started.
 #[track_caller]
 pub(super) fn settle_except(s: &mut Scenario, id: u16) {
     s.until("the node is a learner", |world| {
-        world.members().is_some_and(|members| members.of_node(NodeId(id)).is_some() && !members.is_joint())
+        world.nodes().members().is_some_and(|members| members.of_node(NodeId(id)).is_some() && !members.is_joint())
     });
 }
 
 /// Starts a node if it is down.
 pub(super) fn start_if_down(world: &mut World, id: u16) {
     if world.node(id).is_none() {
-        world.start(id);
+        world.node_mut(id).start();
     }
 }
 
 /// The voters in the leader's committed membership.
 pub(super) fn voters(s: &Scenario) -> Vec<u16> {
-    s.members().expect("there is a leader").incoming().map(|id| id.node().0).collect()
+    s.nodes().members().expect("there is a leader").incoming().map(|id| id.node().0).collect()
 }
 
 /// Number of operations of the first client that are in flight.

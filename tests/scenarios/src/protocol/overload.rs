@@ -33,10 +33,10 @@ fn a_resumed_follower_sends_no_forward_ids_for_old_requests() {
     }
     s.converge();
     s.stop(&late);
-    s.pause(paused);
+    s.node_mut(paused).pause();
     s.release(&late);
     s.run_for(21 * MS);
-    s.resume(paused);
+    s.node_mut(paused).resume();
     s.run_for(500 * MS);
     assert_eq!(s.leader(), Some(leader));
     assert_eq!(s.counters(leader).requests_ordered - before, MANY);
@@ -52,9 +52,9 @@ fn a_leader_stays_in_office_while_its_followers_do_not_run() {
     assert_eq!(s.add(1, 1), 1);
     let term = s.term(leader);
     for _ in 0..20 {
-        [a, b].into_iter().for_each(|id| s.pause(id));
+        [a, b].into_iter().for_each(|id| s.node_mut(id).pause());
         s.run_for(60 * MS);
-        [a, b].into_iter().for_each(|id| s.resume(id));
+        [a, b].into_iter().for_each(|id| s.node_mut(id).resume());
         s.run_for(20 * MS);
     }
     assert_eq!((s.leader(), s.term(leader)), (Some(leader), term));
@@ -78,14 +78,14 @@ fn terms_on_an_overloaded_machine(seed: u64, wait: Duration) -> u64 {
         runs[which] = !runs[which];
         let id = which as u16 + 1;
         if runs[which] {
-            s.resume(id)
+            s.node_mut(id).resume()
         } else {
-            s.pause(id)
+            s.node_mut(id).pause()
         }
         let longest = if runs[which] { 20 * MS } else { wait };
         next[which] = now + longest.mul_f64(rng.random_range(0.0..1.0));
     }
-    (1..=3).for_each(|id| s.resume(id));
+    (1..=3).for_each(|id| s.node_mut(id).resume());
     s.converge();
     (1..=3).map(|id| s.term(id)).max().expect("there are nodes") - first
 }
@@ -121,9 +121,9 @@ fn a_leader_that_did_not_run_keeps_its_aggregator() {
         let is_ordered = s.run_until(100 * MS, |_| sent.hits() > 0);
         assert!(is_ordered, "n{leader} leads no longer");
         s.stop(&sent);
-        s.pause(leader);
+        s.node_mut(leader).pause();
         s.run_for(8 * MS);
-        s.resume(leader);
+        s.node_mut(leader).resume();
         s.client(0).end(2);
     }
     // The simulator lets a timeout come between two datagrams that wait in a socket. After one miss

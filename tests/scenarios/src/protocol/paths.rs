@@ -25,12 +25,12 @@ fn a_client_behind_nat_never_waits_for_a_timeout() {
         let [leader, follower, _] = s.cast();
         s.run_for(300 * MS);
         for client in 0..4 {
-            s.set_nat(client, Some(nat));
+            s.network_mut().set_nat(client, Some(nat));
             s.client(client).begin_many(20, Add(1, 1));
             s.client(client).begin_many(20, Get(1));
         }
         (0..4).for_each(|client| _ = s.client(client).values(40));
-        assert!(s.clients().all(|client| client.counters().timeouts == 0), "{nat:?}, gateway: {has_gateway}");
+        assert!(s.clients().iter().all(|client| client.counters().timeouts == 0), "{nat:?}, gateway: {has_gateway}");
         assert!(s.counters(follower).replies_assigned > 0);
         s.run_for(300 * MS);
         assert_eq!(s.counters(leader).requests_ordered, 4 * 41, "each client has opened one session");
@@ -50,7 +50,7 @@ fn answers_follow_a_client_behind_a_gateway_to_new_ports() {
         .not_to(Party::Gateway)
         .which(|flight| !flight.packet.ends_with(b"members"));
     for (count, nat) in (1..).zip([Some(Nat::Cone), Some(Nat::Cone), None]) {
-        s.set_nat(0, nat);
+        s.network_mut().set_nat(0, nat);
         assert_eq!(s.add(1, 1), count);
     }
 }
@@ -61,14 +61,14 @@ fn a_client_that_moves_keeps_its_session() {
     let mut s = Scenario::cluster(3).with(|config| config.client.remote = true).registers();
     s.elect();
     s.add(1, 1);
-    let session = s.clients().next().and_then(|client| client.core().session());
+    let session = s.clients().iter().next().and_then(|client| client.core().session());
     for nat in [Some(Nat::Cone), Some(Nat::Symmetric), None] {
         s.client(0).begin_many(5, Add(1, 1));
-        s.set_nat(0, nat);
+        s.network_mut().set_nat(0, nat);
         s.client(0).values(5);
     }
     assert_eq!(s.get(1), 16);
-    assert_eq!(s.clients().next().and_then(|client| client.core().session()), session);
+    assert_eq!(s.clients().iter().next().and_then(|client| client.core().session()), session);
 }
 
 /// §7.17 [a tunnel drops long datagrams silently: heartbeats pass, and the follower never catches
@@ -77,14 +77,14 @@ fn a_client_that_moves_keeps_its_session() {
 fn datagrams_shrink_and_grow_with_the_path() {
     let mut s = Scenario::cluster(3).registers();
     let [leader, follower, _] = s.cast();
-    s.set_packet_limit(1472);
+    s.cluster_mut().set_packet_limit(1472);
     for (path, expected) in [(1472, 1472), (1400, 1372), (600, 512), (1472, 1472)] {
         // The follower falls behind, so that it needs full Appends.
-        s.isolate(follower, &[]);
+        s.network_mut().isolate(follower, &[]);
         s.client(0).begin_many(100, Add(1, 1));
         s.client(0).values(100);
-        s.heal();
-        s.lose_when(move |flight| flight.to == Party::Node(follower) && flight.packet.len() > path);
+        s.network_mut().heal();
+        s.network_mut().lose_when(move |flight| flight.to == Party::Node(follower) && flight.packet.len() > path);
         s.run_for(1500 * MS);
         assert_eq!(s.commit(follower), s.commit(leader));
         assert_eq!(s.node(leader).expect("it runs").status(s.now()).packet_max, expected);
@@ -103,7 +103,7 @@ fn a_client_behind_a_symmetric_nat_goes_around_the_gateway() {
         .registers();
     s.elect();
     assert_eq!(s.add(1, 1), 1);
-    s.set_nat(0, Some(Nat::Symmetric));
+    s.network_mut().set_nat(0, Some(Nat::Symmetric));
     s.client(0).begin(Add(1, 1));
     let attempts = s.client(0).end(1)[0].attempts;
     assert!(attempts > AROUND_GATEWAY_AFTER, "{attempts} attempts");
@@ -117,7 +117,10 @@ fn followers_of_a_deaf_leader_refuse_a_long_request_soon() {
     let leader = s.elect();
     assert_eq!(s.add(1, 1), 1);
     s.lose("request").to(leader);
-    s.submit(0, Kind::Write, vec![0; 3_001]);
+    s.client_mut(0).submit(Kind::Write, vec![0; 3_001]);
     s.run_for(500 * MS);
-    assert_eq!(s.completions(0).pop().map(|(_, done)| done.outcome), Some(Outcome::TooLarge { limit: 3_000 }));
+    assert_eq!(
+        s.client_mut(0).take_completions().pop().map(|(_, done)| done.outcome),
+        Some(Outcome::TooLarge { limit: 3_000 })
+    );
 }

@@ -36,9 +36,9 @@ fn packet(rid: u16, request: Request) -> Bytes {
 
 /// Sends a request to the group, and returns the number of its replies.
 fn ask(s: &mut Scenario, from: Address, rid: u16, request: Request) -> usize {
-    s.send_raw_to_group(from, packet(rid, request));
+    s.network_mut().send_raw_to_group(from, packet(rid, request));
     s.run_for(SOON);
-    s.mailbox(from).len()
+    s.network_mut().mailbox(from).len()
 }
 
 /// §3.3 Without the rule: a client that counts from 1 is started again, and gets no reply for 6 s.
@@ -50,9 +50,9 @@ fn a_restarted_client_gets_answers_to_the_same_reads() {
         assert_eq!(ask(&mut s, port(0), rid, Get(1)), 1, "request {rid}");
     }
     for _ in 0..2 {
-        s.send_raw(port(0), request_address(follower), packet(1, Get(1)));
+        s.network_mut().send_raw(port(0), request_address(follower), packet(1, Get(1)));
         s.run_for(60 * MS);
-        assert_eq!(s.mailbox(port(0)).len(), 1, "only a follower has received the request");
+        assert_eq!(s.network_mut().mailbox(port(0)).len(), 1, "only a follower has received the request");
     }
 }
 
@@ -62,11 +62,11 @@ fn a_read_that_reaches_a_follower_late_is_answered_once() {
     let mut s = Scenario::cluster(3).registers();
     let [leader, follower, _] = s.cast();
     for node in [leader, follower] {
-        s.send_raw(port(0), request_address(node), packet(1, Get(1)));
+        s.network_mut().send_raw(port(0), request_address(node), packet(1, Get(1)));
         s.run_for(SOON * 5);
     }
     s.run_for(200 * MS);
-    assert_eq!(s.mailbox(port(0)).len(), 1);
+    assert_eq!(s.network_mut().mailbox(port(0)).len(), 1);
 }
 
 /// §3.3 [The C client has 128 ports and one counter, which wraps before any port has sent enough.]
@@ -89,12 +89,12 @@ fn long_requests_with_the_same_ids_are_acknowledged_again() {
     s.run_for(SOON * 5);
     for rid in [1, 2, 1, 2] {
         let mut packets = packets(Policy::Replicated, rid, Get(1), 2000).into_iter();
-        s.send_raw_to_group(port(0), packets.next().expect("there are three packets"));
+        s.network_mut().send_raw_to_group(port(0), packets.next().expect("there are three packets"));
         s.run_for(SOON);
-        assert_eq!(s.mailbox(port(0)), [write_ack(rid)]);
-        packets.for_each(|packet| s.send_raw(port(0), request_address(leader), packet));
+        assert_eq!(s.network_mut().mailbox(port(0)), [write_ack(rid)]);
+        packets.for_each(|packet| s.network_mut().send_raw(port(0), request_address(leader), packet));
         s.run_for(SOON * 3);
-        assert_eq!(s.mailbox(port(0)).len(), 1);
+        assert_eq!(s.network_mut().mailbox(port(0)).len(), 1);
     }
 }
 
@@ -103,16 +103,20 @@ fn long_requests_with_the_same_ids_are_acknowledged_again() {
 fn a_new_request_replaces_one_with_its_id_that_waits_in_the_router() {
     let mut s = routers::one_worker().registers();
     routers::await_worker(&mut s);
-    s.resign(1);
-    s.kill(1);
+    s.node_mut(1).resign();
+    s.node_mut(1).kill();
     for amount in [1, 5, 5] {
         s.run_for(SOON);
-        s.send_raw(port(0), gateway_address(), packets(Policy::LoadBalanced, 1, Add(1, amount), 0).remove(0));
+        s.network_mut().send_raw(
+            port(0),
+            gateway_address(),
+            packets(Policy::LoadBalanced, 1, Add(1, amount), 0).remove(0),
+        );
     }
     s.run_for(SOON);
-    s.start(1);
+    s.node_mut(1).start();
     s.run_for(SOON * 5);
-    assert_eq!((s.mailbox(port(0)).len(), s.service::<Registers>(1).value(1)), (1, 5));
+    assert_eq!((s.network_mut().mailbox(port(0)).len(), s.service::<Registers>(1).value(1)), (1, 5));
 }
 
 /// A client of the C library that was started again sends the same bytes under the same RPC id.
@@ -125,9 +129,9 @@ fn the_same_bytes_are_a_new_request_later_at_every_node() {
     let client: Address = "10.9.9.9:33000".parse().unwrap();
     let packet: Bytes = [&[0xcc, 8, 1, 0xc0, 0, 1, 0, 1][..], &Add(1, 1).encode()].concat().into();
     for (value, node) in [(1, follower), (2, leader), (3, follower)] {
-        s.send_raw(client, request_address(node), packet.clone());
+        s.network_mut().send_raw(client, request_address(node), packet.clone());
         s.run_for(100 * MS);
-        assert_eq!(s.mailbox(client).len(), 1, "the request to n{node} is answered");
+        assert_eq!(s.network_mut().mailbox(client).len(), 1, "the request to n{node} is answered");
         assert_eq!(s.service::<Registers>(leader).value(1), value);
         s.run_for(7 * SECOND);
     }

@@ -22,7 +22,7 @@ fn cluster(nodes: u16, change: impl FnOnce(&mut WorldConfig)) -> Scenario {
 }
 
 fn set_quota(s: &mut Scenario, bytes: Option<u64>) {
-    s.command(|node, now| node.set_quota(now, bytes)).unwrap();
+    s.cluster_mut().command(|node, now| node.set_quota(now, bytes)).unwrap();
     s.run_for(100 * MS);
 }
 
@@ -155,7 +155,7 @@ fn a_refused_write_expires_no_idempotency_key() {
     assert_eq!(call(&mut s, keyed(1)), Some(1));
     set_quota(&mut s, Some(0));
 
-    s.leap(KEY_EXPIRY);
+    s.clocks_mut().leap(KEY_EXPIRY);
     s.run_for(5 * SECOND);
     assert_eq!([2, 1].map(|key| call(&mut s, keyed(key))), [None, Some(1)]);
 }

@@ -76,8 +76,8 @@ fn no_read_uses_a_log_position_from_a_deposed_leader() {
     let acknowledgements = s.hold("append_ack").to(old);
     s.client(0).begin(Set(1, 11));
     s.run_for(MS);
-    s.pause(old);
-    s.pause(n2);
+    s.node_mut(old).pause();
+    s.node_mut(n2).pause();
     s.release(&acknowledgements);
     s.run_for(MS);
     let mut news = Vec::new();
@@ -92,8 +92,8 @@ fn no_read_uses_a_log_position_from_a_deposed_leader() {
     }
     s.client(1).begin_many(40, Get(1));
     s.run_for(100 * US);
-    s.resume(old);
-    s.resume(n2);
+    s.node_mut(old).resume();
+    s.node_mut(n2).resume();
     s.run_for(MS);
     news.iter().for_each(|rule| s.stop(rule));
     assert_eq!(s.client(1).values(40), [30; 40]);
@@ -126,13 +126,13 @@ fn a_restarted_node_ignores_positions_requested_before_the_restart() {
     let places = s.hold("append").to(n2);
     s.client(1).begin_many(24, Get(1));
     s.run_for(2 * MS);
-    s.kill(n2);
+    s.node_mut(n2).kill();
     s.stop(&places);
     for value in 11..=30 {
         assert_eq!(s.client(0).value(Set(1, value)), value - 1);
     }
     let appends = s.hold("append").to(n2).not_from(Party::Raw);
-    s.start(n2);
+    s.node_mut(n2).start();
     s.run_for(MS);
     let later = s.client(1).begin_many(24, Get(1));
     s.run_for(MS);
@@ -172,7 +172,7 @@ fn an_unresponsive_node_is_sent_no_reads_for_a_while() {
     let mut s = cluster(3).registers();
     let [_, gone, _] = s.cast();
     s.client(1).value(Get(1));
-    s.block(Party::Client(1), Party::Node(gone));
+    s.network_mut().block(Party::Client(1), Party::Node(gone));
     let requests = s.watch("request").from(Party::Client(1));
     for _ in 0..100 {
         s.client(1).value(Get(1));

@@ -49,7 +49,7 @@ impl Recorder {
         for rid in rids.take() {
             for reply in &replies {
                 let packet = [&reply[..4], &rid, &reply[6..]].concat();
-                s.send_raw(request_address(1), client_address(0), packet.into());
+                s.network_mut().send_raw(request_address(1), client_address(0), packet.into());
             }
         }
         s.run_for(MS);
@@ -64,12 +64,12 @@ fn no_recorded_packet_completes_a_request_behind_a_router() {
     routers::await_worker(&mut s);
     let recorder = Recorder::start(&mut s);
     assert_eq!([s.add(1, 1), s.get(1)], [1, 1]);
-    s.resign(1);
-    s.kill(1);
+    s.node_mut(1).resign();
+    s.node_mut(1).kill();
     s.run_for(MS);
     assert_eq!(s.client(0).call(Add(1, 1)), Outcome::NotExecuted(NotExecuted::Dropped));
     recorder.answer(&mut s, MS, |s| _ = [s.client(0).begin(Add(1, 1)), s.client(0).begin(Get(1))]);
-    assert!(!s.has_completions_of(0));
+    assert!(!s.clients().has_completions_of(0));
 }
 
 /// The nonce travels in the log, so any node can answer.
@@ -88,7 +88,7 @@ fn no_recorded_packet_completes_a_sessionless_request_behind_a_gateway() {
     );
     assert!([one, other].iter().all(|id| s.applier(*id).is_some_and(|applier| applier.counters().replies_sent > 0)));
     recorder.answer(&mut s, MS, |s| _ = s.client(0).begin(Add(1, 1)));
-    assert!(!s.has_completions_of(0));
+    assert!(!s.clients().has_completions_of(0));
 }
 
 /// §3.5 Without the rule: a recorded reply confirms a keep-alive, and the client relies on an
@@ -101,8 +101,8 @@ fn no_recorded_reply_extends_a_lease() {
     let recorder = Recorder::start(&mut s);
     assert_eq!(s.add(1, 1), 1);
     s.run_for(expiry * 3 / 8);
-    let until = |s: &Scenario| s.clients().next().and_then(|client| client.session_until());
+    let until = |s: &Scenario| s.clients().iter().next().and_then(|client| client.session_until());
     let before = until(&s);
     recorder.answer(&mut s, expiry / 4, |s| _ = s.client(0).begin(Add(1, 1)));
-    assert_eq!((until(&s), s.has_completions_of(0)), (before, false));
+    assert_eq!((until(&s), s.clients().has_completions_of(0)), (before, false));
 }

@@ -40,21 +40,21 @@ fn await_no_leader(s: &mut Scenario, id: u16) {
 fn a_late_copy_of_recover_does_nothing_in_a_later_partition() {
     let mut s = Scenario::cluster(3).durable().registers();
     let [survivor, first, second] = s.cast();
-    s.kill(first);
-    s.kill(second);
+    s.node_mut(first).kill();
+    s.node_mut(second).kill();
     await_no_leader(&mut s, survivor);
     let mut copies = LateCommands::default();
     copies.withhold(&s, survivor, AdminCommand::Recover(survivor.into()));
-    s.recover(survivor).unwrap();
+    s.node_mut(survivor).recover().unwrap();
 
     for id in [first, second] {
-        s.replace_disk(id);
-        s.start_with(id, Launch { join: true, ..Launch::default() });
-        s.until("the node has joined", |world| world.node(id).is_some() && world.members_settled());
+        s.disk_mut(id).replace();
+        s.node_mut(id).start_with(Launch { join: true, ..Launch::default() });
+        s.until("the node has joined", |world| world.node(id).is_some() && world.nodes().members_settled());
     }
     s.converge();
 
-    s.isolate(survivor, &[]);
+    s.network_mut().isolate(survivor, &[]);
     await_no_leader(&mut s, survivor);
     copies.act(&mut s);
     assert_eq!(s.counter_totals()["late_commands"], 1, "the copy was delivered");
@@ -67,8 +67,8 @@ fn recover_is_refused_while_another_node_reports_a_leader() {
     let mut s = cluster();
     let [leader, cut_off, third] = s.cast();
     for other in [leader, third] {
-        s.block(Party::Node(cut_off), Party::Node(other));
-        s.block(Party::Node(other), Party::Node(cut_off));
+        s.network_mut().block(Party::Node(cut_off), Party::Node(other));
+        s.network_mut().block(Party::Node(other), Party::Node(cut_off));
     }
     await_no_leader(&mut s, cut_off);
 
@@ -81,19 +81,19 @@ fn recover_is_refused_while_another_node_reports_a_leader() {
 fn a_learner_forgets_a_silent_leader_and_does_not_block_recover() {
     let mut s = cluster();
     let [leader, follower, survivor] = s.cast();
-    s.repeat("the learner is admitted", |world| world.admit(4, false));
+    s.repeat("the learner is admitted", |world| world.cluster_mut().admit(4, false));
     s.converge();
     assert!(s.node(4).unwrap().consensus().leader().is_some());
 
     // An isolated process exits unnoticed, so only its silence tells the learner.
     for id in [leader, follower] {
-        s.isolate(id, &[]);
-        s.kill(id);
+        s.network_mut().isolate(id, &[]);
+        s.node_mut(id).kill();
     }
     await_no_leader(&mut s, survivor);
     await_no_leader(&mut s, 4);
 
-    s.permit_cluster();
+    s.cluster_mut().permit_founding();
     let report = recover(&mut s, survivor).unwrap().expect("the survivor leads");
     assert_eq!(report.leader, Some(NodeId(survivor)));
     assert_eq!(report.membership.members.len(), 1);

@@ -26,7 +26,7 @@ fn cluster_and_follower() -> (Scenario, u16) {
 /// Starts a node with the data of an earlier incarnation, and waits until the group has stopped it.
 #[track_caller]
 fn start_superseded(s: &mut Scenario, id: u16) {
-    s.start(id);
+    s.node_mut(id).start();
     s.until("the node stops", |world| world.host(id).stopped().is_some());
     let reason = s.host(id).stopped();
     assert!(matches!(reason, Some(StopReason::OtherIncarnation { .. })), "{reason:?}");
@@ -35,7 +35,7 @@ fn start_superseded(s: &mut Scenario, id: u16) {
 /// Waits until a starting node is a voter, and returns its incarnation.
 #[track_caller]
 fn await_vote(s: &mut Scenario, id: u16) -> Incarnation {
-    s.until("the node votes", |world| world.node(id).is_some() && world.members_settled());
+    s.until("the node votes", |world| world.node(id).is_some() && world.nodes().members_settled());
     s.converge();
     s.node(id).expect("the node runs").me().incarnation()
 }
@@ -53,16 +53,16 @@ fn is_of_operation(flight: &Flight<'_>) -> bool {
 #[test]
 fn a_returned_volume_is_set_aside_and_its_node_admitted_again() {
     let (mut s, id) = cluster_and_follower();
-    let volume = s.unmount(id);
-    s.start_with(id, Launch::default());
+    let volume = s.disk_mut(id).unmount();
+    s.node_mut(id).start_with(Launch::default());
     assert_eq!(await_vote(&mut s, id), Incarnation(2));
     assert_eq!(s.add(1, 1), 2);
 
-    s.mount(id, volume);
+    s.disk_mut(id).mount(volume);
     start_superseded(&mut s, id);
     assert_eq!(stores_set_aside(&s), 0, "the data stays until a leader has admitted the node");
 
-    s.start(id);
+    s.node_mut(id).start();
     assert_eq!(await_vote(&mut s, id), Incarnation(3));
     assert_eq!(stores_set_aside(&s), 1);
     assert_eq!(s.get(1), 2);
@@ -74,16 +74,16 @@ fn a_returned_volume_is_set_aside_and_its_node_admitted_again() {
 fn a_returned_volume_rejoins_if_its_successor_is_only_awaited() {
     let (mut s, id) = cluster_and_follower();
     let leader = s.first_leader();
-    let volume = s.unmount(id);
-    s.start_with(id, Launch::default());
+    let volume = s.disk_mut(id).unmount();
+    s.node_mut(id).start_with(Launch::default());
     s.until("the removal starts", |world| world.node(leader).unwrap().membership().awaited.contains(&NodeId(id)));
-    s.kill(id);
+    s.node_mut(id).kill();
     settle(&mut s);
-    assert!(s.members().unwrap().of_node(NodeId(id)).is_none());
+    assert!(s.nodes().members().unwrap().of_node(NodeId(id)).is_none());
 
-    s.mount(id, volume);
+    s.disk_mut(id).mount(volume);
     start_superseded(&mut s, id);
-    s.start(id);
+    s.node_mut(id).start();
     assert_eq!(await_vote(&mut s, id), Incarnation(2));
     assert_eq!(stores_set_aside(&s), 1);
 }
@@ -91,21 +91,22 @@ fn a_returned_volume_rejoins_if_its_successor_is_only_awaited() {
 #[test]
 fn old_data_claims_a_member_announced_elsewhere_only_with_join() {
     let (mut s, id) = cluster_and_follower();
-    s.kill(id);
+    s.node_mut(id).kill();
     remove(&mut s, id);
     let elsewhere = Applicant::announced(NodeId(id), addresses(9), false);
-    let successor =
-        s.repeat("the successor is announced", |world| world.command(|node, now| node.admit(now, &elsewhere)));
+    let successor = s.repeat("the successor is announced", |world| {
+        world.cluster_mut().command(|node, now| node.admit(now, &elsewhere))
+    });
 
     start_superseded(&mut s, id);
-    s.start(id);
+    s.node_mut(id).start();
     s.run_for(300 * MS);
-    assert!(s.is_starting(id));
-    assert_eq!(s.members().unwrap().boot_ids.get(&successor), Some(&UNCLAIMED));
+    assert!(s.host(id).is_starting());
+    assert_eq!(s.nodes().members().unwrap().boot_ids.get(&successor), Some(&UNCLAIMED));
     assert_eq!(stores_set_aside(&s), 0);
 
-    s.kill(id);
-    s.start_with(id, Launch { join: true, ..Launch::default() });
+    s.node_mut(id).kill();
+    s.node_mut(id).start_with(Launch { join: true, ..Launch::default() });
     assert_eq!(await_vote(&mut s, id), successor.incarnation());
 }
 
@@ -128,13 +129,13 @@ fn a_rejoined_node_answers_the_entries_of_its_predecessor_only_if_they_are_retra
     let of_predecessor = replies.hits();
     assert!(of_predecessor > 0);
 
-    s.kill(id);
+    s.node_mut(id).kill();
     admit(&mut s, id);
     assert_eq!(await_vote(&mut s, id), Incarnation(2));
     assert_eq!(replies.hits(), of_predecessor);
 
     for packet in requests.try_iter() {
-        s.send_raw(client_address(0), request_address(id), packet);
+        s.network_mut().send_raw(client_address(0), request_address(id), packet);
     }
     s.until("the retransmissions are answered", |_| replies.hits() >= 2 * of_predecessor);
 }

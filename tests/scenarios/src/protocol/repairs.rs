@@ -19,7 +19,7 @@ fn others(id: u16) -> (u16, u16) {
 fn write(world: &mut Cluster, len: usize) -> LogIndex {
     let mut request = Add(1, 1).encode().to_vec();
     request.resize(len.max(request.len()), 0);
-    world.submit(0, Kind::Write, request);
+    world.client_mut(0).submit(Kind::Write, request);
     drain(world, 0, 1);
     world.run_for(30 * MS);
     last(world, world.leader().expect("there is a leader"))
@@ -29,11 +29,11 @@ fn write(world: &mut Cluster, len: usize) -> LogIndex {
 fn damage(world: &mut Cluster, id: u16, index: LogIndex) {
     world.host_mut(id).volume_mut().close_at_next_kill();
     assert!(world.host_mut(id).volume_mut().damage_record(index));
-    world.kill(id);
+    world.node_mut(id).kill();
 }
 
 fn start_damaged(world: &mut Cluster, id: u16, index: LogIndex) {
-    world.start(id);
+    world.node_mut(id).start();
     assert_eq!(world.node(id).expect("the node runs").damaged_at(), Some(index));
 }
 
@@ -41,10 +41,10 @@ fn start_damaged(world: &mut Cluster, id: u16, index: LogIndex) {
 fn append_alone(world: &mut Cluster, leader: u16) -> LogIndex {
     let before = last(world, leader);
     let (one, two) = others(leader);
-    [one, two].into_iter().for_each(|id| world.kill(id));
+    [one, two].into_iter().for_each(|id| world.node_mut(id).kill());
     begin(world, 0, Add(2, 1));
     world.run_for(30 * MS);
-    world.abandon(0);
+    world.client_mut(0).abandon();
     assert!(last(world, leader) > before);
     before + 1
 }
@@ -61,8 +61,8 @@ fn all_nodes_are_damaged_at_different_entries() {
         converge(&mut world);
         for id in 1..=3 {
             assert!(counters(&world, id).entries_repaired > 0 && counters(&world, id).snapshots_received == 0);
-            world.kill(id);
-            world.start(id);
+            world.node_mut(id).kill();
+            world.node_mut(id).start();
             assert_eq!(world.node(id).unwrap().damaged_at(), None, "the repair lasts");
         }
     }
@@ -79,15 +79,15 @@ fn a_damaged_last_entry_is_not_taken_for_an_incomplete_write() {
     let leader = world.elect();
     let (damaged, behind) = others(leader);
     write(&mut world, 0);
-    world.kill(behind);
+    world.node_mut(behind).kill();
     call(&mut world, 0, Add(1, 1));
     let index = last(&world, leader);
-    world.kill(leader);
+    world.node_mut(leader).kill();
     assert!(world.host_mut(damaged).volume_mut().damage_record(index));
-    world.kill(damaged);
-    world.start(behind);
+    world.node_mut(damaged).kill();
+    world.node_mut(behind).start();
     start_damaged(&mut world, damaged, index);
-    world.start(leader);
+    world.node_mut(leader).start();
     assert_eq!(call(&mut world, 0, Get(1)), 2);
 }
 
@@ -98,9 +98,9 @@ fn a_node_starts_again_if_the_snapshot_that_it_installs_is_damaged() {
     add(&mut world, 100, 0);
     take_snapshot(&mut world, id);
     world.run_for(SECOND);
-    world.kill(id);
+    world.node_mut(id).kill();
     world.host_mut(id).volume_mut().rot_after_start(0);
-    world.start(id);
+    world.node_mut(id).start();
     assert!(world.run_until(SECOND, |world| counters(world, id).snapshots_received > 0));
     converge(&mut world);
     assert_eq!((world.counter_totals()["restarts_for_damage"], world.running().len()), (1, 3));
@@ -112,8 +112,8 @@ fn a_node_starts_again_if_an_entry_of_its_replay_is_damaged() {
     let id = others(leader).0;
     add(&mut world, 1000, 0);
     confirm(&mut world);
-    world.kill(id);
-    world.start(id);
+    world.node_mut(id).kill();
+    world.node_mut(id).start();
     assert!(world.node(id).unwrap().applied() < 500 && world.host_mut(id).volume_mut().damage_record(500));
     assert!(world.run_until(SECOND, |world| counters(world, id).entries_repaired > 0));
     converge(&mut world);
@@ -127,15 +127,15 @@ fn a_node_without_its_vote_waits_for_a_leader_and_joins_as_a_new_incarnation() {
         let (mut world, leader) = durable();
         let (damaged, behind) = others(leader);
         write(&mut world, 0);
-        world.kill(behind);
+        world.node_mut(behind).kill();
         write(&mut world, 0);
-        [leader, damaged].into_iter().for_each(|id| world.kill(id));
-        world.break_store(damaged, damage);
-        [behind, damaged].into_iter().for_each(|id| world.start(id));
+        [leader, damaged].into_iter().for_each(|id| world.node_mut(id).kill());
+        world.disk_mut(damaged).break_store(damage);
+        [behind, damaged].into_iter().for_each(|id| world.node_mut(id).start());
         world.run_for(2 * SECOND);
         assert_eq!((world.leader(), world.running()), (None, vec![behind]), "{damage:?}");
-        world.start(leader);
-        assert!(world.run_until(5 * SECOND, |world| world.running().len() == 3 && world.members_settled()));
+        world.node_mut(leader).start();
+        assert!(world.run_until(5 * SECOND, |world| world.running().len() == 3 && world.nodes().members_settled()));
         assert_eq!(world.node(damaged).unwrap().me().incarnation(), Incarnation(2));
         assert_eq!(call(&mut world, 0, Get(1)), 2);
     }
@@ -147,15 +147,15 @@ fn a_node_waits_for_the_only_intact_copy() {
     let (mut world, leader) = durable();
     let (damaged, behind) = others(leader);
     write(&mut world, 0);
-    world.kill(behind);
+    world.node_mut(behind).kill();
     let index = write(&mut world, 0);
-    world.kill(leader);
+    world.node_mut(leader).kill();
     damage(&mut world, damaged, index);
-    world.start(behind);
-    world.start(damaged);
+    world.node_mut(behind).start();
+    world.node_mut(damaged).start();
     world.run_for(2 * SECOND);
     assert_eq!((world.leader(), world.node(damaged).unwrap().damaged_at()), (None, Some(index)));
-    world.start(leader);
+    world.node_mut(leader).start();
     assert_eq!(call(&mut world, 0, Get(1)), 2);
     converge(&mut world);
 }
@@ -167,17 +167,17 @@ fn a_committed_entry_that_is_intact_nowhere_stops_the_cluster() {
     let leader = world.elect();
     let (other, behind) = others(leader);
     write(&mut world, 0);
-    world.kill(behind);
+    world.node_mut(behind).kill();
     let index = write(&mut world, 0);
     [leader, other].into_iter().for_each(|id| damage(&mut world, id, index));
-    (1..=3).for_each(|id| world.start(id));
+    (1..=3).for_each(|id| world.node_mut(id).start());
     world.run_for(5 * SECOND);
     assert_eq!(world.leader(), None);
     let not_ready = world.node(other).unwrap().status(world.now()).not_ready.unwrap();
     assert!(not_ready.contains(&format!("cannot read its data at entry {index}")), "{not_ready}");
     // The operator gives the entry up.
-    [leader, behind].into_iter().for_each(|id| world.kill(id));
-    assert_eq!(world.recover(other), Ok(()));
+    [leader, behind].into_iter().for_each(|id| world.node_mut(id).kill());
+    assert_eq!(world.node_mut(other).recover(), Ok(()));
     assert!(world.run_until(SECOND, |world| world.leader() == Some(other)));
 }
 
@@ -192,18 +192,18 @@ fn a_crash_during_the_recovery_of_a_damaged_node_leaves_the_old_cluster_or_the_n
         let id = world.elect();
         let [_, damaged, acknowledged] = [(); 3].map(|()| write(&mut world, 0));
         damage(&mut world, id, damaged);
-        (1..=3).for_each(|id| world.kill(id));
-        world.start(id);
+        (1..=3).for_each(|id| world.node_mut(id).kill());
+        world.node_mut(id).start();
         world.run_for(30 * MS);
         assert_eq!(world.node(id).unwrap().damaged_at(), Some(damaged));
         let old_cluster = world.node(id).unwrap().cluster();
 
         world.host_mut(id).crash_after(outputs);
-        assert_eq!(world.recover(id), Ok(()));
+        assert_eq!(world.node_mut(id).recover(), Ok(()));
         world.run_for(10 * MS);
         let has_survived = world.node(id).is_some();
-        world.kill(id);
-        world.start(id);
+        world.node_mut(id).kill();
+        world.node_mut(id).start();
         world.run_for(30 * MS);
 
         if world.node(id).unwrap().cluster() == old_cluster {
@@ -226,10 +226,10 @@ fn an_entry_that_a_later_leader_lacks_is_dropped() {
     let index = append_alone(&mut world, leader);
     damage(&mut world, leader, index);
     let (one, two) = others(leader);
-    [one, two].into_iter().for_each(|id| world.start(id));
+    [one, two].into_iter().for_each(|id| world.node_mut(id).start());
     let next = world.elect();
     converge(&mut world);
-    world.kill(next);
+    world.node_mut(next).kill();
     start_damaged(&mut world, leader, index);
     world.elect();
     converge(&mut world);
@@ -242,11 +242,11 @@ fn a_replaced_entry_does_not_come_back() {
     let (mut world, leader) = durable();
     write(&mut world, 0);
     let index = append_alone(&mut world, leader);
-    world.kill(leader);
+    world.node_mut(leader).kill();
     let (one, two) = others(leader);
-    [one, two].into_iter().for_each(|id| world.start(id));
+    [one, two].into_iter().for_each(|id| world.node_mut(id).start());
     world.elect();
-    world.start(leader);
+    world.node_mut(leader).start();
     converge(&mut world);
     damage(&mut world, leader, index);
     start_damaged(&mut world, leader, index);
@@ -261,9 +261,9 @@ fn an_entry_that_no_other_member_has_is_dropped() {
     damage(&mut world, leader, index);
     let (one, two) = others(leader);
     // Without each other, these two elect no leader.
-    world.block(simulator::Party::Node(one), simulator::Party::Node(two));
-    world.block(simulator::Party::Node(two), simulator::Party::Node(one));
-    [one, two].into_iter().for_each(|id| world.start(id));
+    world.network_mut().block(simulator::Party::Node(one), simulator::Party::Node(two));
+    world.network_mut().block(simulator::Party::Node(two), simulator::Party::Node(one));
+    [one, two].into_iter().for_each(|id| world.node_mut(id).start());
     start_damaged(&mut world, leader, index);
     assert!(world.run_until(SECOND, |world| world.leader().is_some()));
     assert_eq!((world.node(leader).unwrap().damaged_at(), counters(&world, leader).entries_repaired), (None, 0));
@@ -279,8 +279,8 @@ fn two_nodes_have_lost_their_snapshots() {
     }
     world.run_for(30 * MS);
     assert!([one, two].into_iter().all(|id| world.host_mut(id).volume_mut().damage_snapshot(0)));
-    (1..=3).for_each(|id| world.kill(id));
-    (1..=3).for_each(|id| world.start(id));
+    (1..=3).for_each(|id| world.node_mut(id).kill());
+    (1..=3).for_each(|id| world.node_mut(id).start());
     assert!(world.node(one).unwrap().damaged_at().is_some());
     assert_eq!(call(&mut world, 0, Get(1)), 100);
     converge(&mut world);
@@ -305,8 +305,8 @@ fn all_nodes_are_damaged_at_different_chunks_of_one_snapshot() {
     for (id, from_middle) in [(1, 0), (2, 6000), (3, 15_000)] {
         assert!(world.host_mut(id).volume_mut().damage_snapshot(from_middle));
     }
-    (1..=3).for_each(|id| world.kill(id));
-    (1..=3).for_each(|id| world.start(id));
+    (1..=3).for_each(|id| world.node_mut(id).kill());
+    (1..=3).for_each(|id| world.node_mut(id).start());
     assert!((1..=3).all(|id| world.node(id).unwrap().damaged_at().is_some()));
     assert_eq!(call(&mut world, 0, Get(1599)), 7);
     converge(&mut world);
@@ -316,11 +316,11 @@ fn all_nodes_are_damaged_at_different_chunks_of_one_snapshot() {
 fn a_damaged_snapshot_does_not_hide_an_intact_one() {
     let mut world = with_equal_snapshots();
     write(&mut world, 0);
-    assert!(world.take_snapshot(3));
+    assert!(world.node_mut(3).take_snapshot());
     world.run_for(SECOND / 10);
     assert!([1, 2].into_iter().all(|id| world.host_mut(id).volume_mut().damage_snapshot(0)));
-    (1..=3).for_each(|id| world.kill(id));
-    (1..=3).for_each(|id| world.start(id));
+    (1..=3).for_each(|id| world.node_mut(id).kill());
+    (1..=3).for_each(|id| world.node_mut(id).start());
     assert_eq!(call(&mut world, 0, Get(1599)), 7);
     converge(&mut world);
 }
@@ -341,7 +341,7 @@ fn damaged_behind_snapshots() -> (Cluster, u16, u16, LogIndex) {
 #[test]
 fn a_compacted_entry_is_replaced_by_a_snapshot() {
     let (mut world, leader, damaged, index) = damaged_behind_snapshots();
-    world.kill(leader);
+    world.node_mut(leader).kill();
     start_damaged(&mut world, damaged, index);
     assert_eq!(call(&mut world, 0, Get(1)), 101);
     converge(&mut world);

@@ -48,9 +48,9 @@ fn one_node_with_a_changed_program_stops_and_another_build_with_the_same_behavio
     c.restart(changed, 2, None);
     c.until_one_stops();
     c.restart(changed, 1, None);
-    c.s.kill(rebuilt);
+    c.s.node_mut(rebuilt).kill();
     c.s.host_mut(rebuilt).settings_mut().build = 77;
-    c.s.start(rebuilt);
+    c.s.node_mut(rebuilt).start();
     c.write(CHANGED);
     c.until_healthy();
     assert_eq!(c.all().map(|id| c.s.counters(id).states_diverged).sum::<u64>(), 0);
@@ -63,7 +63,7 @@ fn an_acknowledged_write_on_which_a_changed_program_panics_is_not_skipped() {
     c.all().for_each(|id| c.s.host_mut(id).settings_mut().may_halt = true);
     c.restart_all(PANICKING, None);
     c.s.run_for(2 * SECOND);
-    let refused = c.s.command(|node, now| node.skip_entry(now, index, 0)).unwrap_err().to_string();
+    let refused = c.s.cluster_mut().command(|node, now| node.skip_entry(now, index, 0)).unwrap_err().to_string();
     assert!(refused.contains("a majority executed it"), "{refused}");
     c.restart_all(1, None);
     assert_eq!(c.s.get(CHANGED), 1);
@@ -73,7 +73,7 @@ fn an_acknowledged_write_on_which_a_changed_program_panics_is_not_skipped() {
 fn a_changed_program_stops_also_while_no_other_node_runs() {
     let mut c = Cluster::new(3, |_| {});
     c.write(CHANGED);
-    c.all().for_each(|id| c.s.kill(id));
+    c.all().for_each(|id| c.s.node_mut(id).kill());
     c.restart(1, 2, None);
     c.until_one_stops();
 }
@@ -85,8 +85,8 @@ fn a_node_that_is_asked_to_stop_stores_the_hash_of_its_last_reply() {
     // The first write begins a period, so the second one has no hash of its own.
     c.s.add(1, 1);
     c.s.add(CHANGED, 1);
-    assert!(!c.s.store_last_hash(leader));
-    assert!(c.s.run_until(20 * MS, |world| world.store_last_hash(leader)));
+    assert!(!c.s.node_mut(leader).store_last_hash());
+    assert!(c.s.run_until(20 * MS, |world| world.node_mut(leader).store_last_hash()));
     c.s.run_for(20 * MS);
     c.restart(leader, 2, None);
     c.until_one_stops();
@@ -115,7 +115,7 @@ fn an_unverified_state_causes_no_reply_no_snapshot_and_no_new_version() {
     });
     c.s.run_for(SECOND);
     for id in c.all() {
-        assert!(c.s.take_snapshot(id));
+        assert!(c.s.node_mut(id).take_snapshot());
         assert_eq!(c.s.node(id).unwrap().ready_until(), None);
     }
     c.until_one_stops();
@@ -152,10 +152,10 @@ fn replicas_that_accept_from_different_snapshots_end_with_the_state_of_the_leade
     let mut c = Cluster::new(3, |_| {});
     let mut indices = Vec::new();
     for id in c.all() {
-        assert!(c.s.take_snapshot(id));
+        assert!(c.s.node_mut(id).take_snapshot());
         indices.push(c.write(CHANGED));
     }
-    c.all().for_each(|id| c.s.kill(id));
+    c.all().for_each(|id| c.s.node_mut(id).kill());
     c.all().zip(indices).for_each(|(id, index)| c.restart(id, 2, Some(index)));
     let leader = c.s.elect();
     c.s.until("a dispute", |world| status(world, leader).unwrap().disputed_at.is_some());
@@ -185,8 +185,8 @@ fn the_same_build_fetches_a_fresh_state_if_a_member_has_one_and_stops_otherwise(
     let [_, follower, _] = c.s.cast();
     c.write(CHANGED);
     c.factor.set(2);
-    c.s.kill(follower);
-    c.s.start(follower);
+    c.s.node_mut(follower).kill();
+    c.s.node_mut(follower).start();
     c.s.until("the repair", |world| world.node(follower).unwrap().counters().states_repaired == 1);
     c.until_healthy();
     assert_eq!(c.s.service::<Scaling<1>>(follower).registers.value(CHANGED), 1);
@@ -195,8 +195,8 @@ fn the_same_build_fetches_a_fresh_state_if_a_member_has_one_and_stops_otherwise(
         let mut c = Cluster::new(nodes, |_| {});
         c.write(CHANGED);
         c.factor.set(2);
-        c.all().for_each(|id| c.s.kill(id));
-        c.all().for_each(|id| c.s.start(id));
+        c.all().for_each(|id| c.s.node_mut(id).kill());
+        c.all().for_each(|id| c.s.node_mut(id).start());
         let term = c.s.term(1);
         c.s.run_for(SECOND);
         // No replica has a better state, so no leader transfer could help.
@@ -247,7 +247,7 @@ fn no_node_can_stop_until_an_operator_decides_between_two_programs() {
         if goes_back {
             c.restart(upgraded, 1, None);
         } else {
-            c.s.accept_state_of_leader(upgraded);
+            c.s.node_mut(upgraded).accept_state_of_leader();
         }
         c.until_healthy();
         assert_eq!(c.s.service::<Scaling<1>>(upgraded).registers.value(CHANGED), 1);
@@ -262,7 +262,7 @@ fn the_last_state_of_a_program_outlasts_a_backlog_and_a_restart() {
     });
     for _ in 0..3 {
         (0..40).for_each(|_| _ = c.s.add(1, 1));
-        c.all().filter(|id| *id != kept).for_each(|id| _ = c.s.take_snapshot(id));
+        c.all().filter(|id| *id != kept).for_each(|id| _ = c.s.node_mut(id).take_snapshot());
         c.s.run_for(SECOND);
     }
     assert_eq!(c.s.service::<Scaling<1>>(kept).registers.value(CHANGED), 2);
@@ -271,10 +271,10 @@ fn the_last_state_of_a_program_outlasts_a_backlog_and_a_restart() {
     assert!(status(&c.s, kept).unwrap().is_repair_held);
 
     // The operator decides that only this node is right.
-    c.all().filter(|id| *id != kept).for_each(|id| c.s.kill(id));
+    c.all().filter(|id| *id != kept).for_each(|id| c.s.node_mut(id).kill());
     c.s.run_for(SECOND);
-    c.s.begin_recovery(kept);
-    c.s.recover(kept).unwrap();
+    c.s.cluster_mut().begin_recovery(kept);
+    c.s.node_mut(kept).recover().unwrap();
     c.s.run_for(3 * SECOND);
     assert!(status(&c.s, kept).unwrap().unready().is_none());
     assert_eq!(c.s.service::<Scaling<1>>(kept).registers.value(CHANGED), 2);
@@ -286,10 +286,10 @@ fn a_node_that_continues_alone_still_compares_its_replay() {
         // The replay is so slow that the operator is faster.
         let mut c = Cluster::new(3, |config| config.node.limits.window_entries_max = 2);
         c.write(CHANGED);
-        c.all().for_each(|id| c.s.kill(id));
+        c.all().for_each(|id| c.s.node_mut(id).kill());
         c.s.host_mut(1).settings_mut().service_delay = SECOND / 10;
         c.restart(1, build, None);
-        c.s.recover(1).unwrap();
+        c.s.node_mut(1).recover().unwrap();
         c.s.run_for(SECOND);
         assert_eq!(c.s.host(1).stopped().is_some(), stops);
     }
@@ -309,7 +309,7 @@ impl Cluster {
         let setup = setup.durable();
         let s = setup.of_programs(vec![Scaling::<1>::program(&factor), Scaling::<2>::program(&factor)]);
         let mut cluster = Self { s, factor };
-        cluster.all().for_each(|id| cluster.s.exempt_state(id));
+        cluster.all().for_each(|id| cluster.s.node_mut(id).exempt_state());
         cluster.restart_all(1, None);
         cluster.s.elect();
         cluster
@@ -329,22 +329,22 @@ impl Cluster {
 
     /// Restarts a node with the build whose factor is its number.
     fn restart(&mut self, id: u16, build: u64, accepts: Option<LogIndex>) {
-        self.s.kill(id);
+        self.s.node_mut(id).kill();
         self.factor.set(build);
         let settings = self.s.host_mut(id).settings_mut();
         (settings.build, settings.accept_changed_replies) = (build, accepts);
-        self.s.start(id);
+        self.s.node_mut(id).start();
     }
 
     fn restart_all(&mut self, build: u64, accepts: Option<LogIndex>) {
-        self.all().for_each(|id| self.s.kill(id));
+        self.all().for_each(|id| self.s.node_mut(id).kill());
         self.all().for_each(|id| self.restart(id, build, accepts));
     }
 
     #[track_caller]
     fn until_one_stops(&mut self) -> ChangedReplies {
-        self.s.until("a node stops", |world| !world.hosts_stopped().is_empty());
-        match self.s.host(self.s.hosts_stopped()[0]).stopped() {
+        self.s.until("a node stops", |world| !world.nodes().stopped().is_empty());
+        match self.s.host(self.s.nodes().stopped()[0]).stopped() {
             Some(StopReason::ChangedReplies(changed)) => *changed,
             other => panic!("the node has stopped because of {other:?}"),
         }

@@ -27,10 +27,10 @@ fn a_worker_stays_although_its_last_process_leaves_late() {
     let mut s = one_worker().registers();
     await_worker(&mut s);
     let leaving = s.hold("feedback").first(1);
-    s.resign(1);
+    s.node_mut(1).resign();
     assert_eq!(leaving.hits(), 1);
-    s.kill(1);
-    s.start(1);
+    s.node_mut(1).kill();
+    s.node_mut(1).start();
     s.run_for(MS);
     s.release(&leaving);
     s.run_for(MS);
@@ -45,11 +45,11 @@ fn a_late_registration_of_a_dead_worker_does_not_displace_its_successor() {
     await_worker(&mut s);
     let late = s.hold("feedback");
     s.until("the worker registers again", |_| late.hits() > 0);
-    s.resign(1);
+    s.node_mut(1).resign();
     assert_eq!(late.hits(), 2, "the registration and the farewell are late");
-    s.kill(1);
+    s.node_mut(1).kill();
     s.stop(&late);
-    s.start(1);
+    s.node_mut(1).start();
     s.run_for(MS);
     s.release(&late);
     s.run_for(MS);

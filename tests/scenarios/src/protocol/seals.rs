@@ -23,11 +23,11 @@ fn sealed() -> World {
 /// Takes a step of the replacement of keys, and restarts the nodes one after the other.
 fn take(world: &mut World, step: Rotation) {
     world.seals_mut().expect("the world has seals").rotate(step).expect("the step is due");
-    world.install_keys(Party::Gateway);
+    world.cluster_mut().install_keys(Party::Gateway);
     for id in 1..=3 {
-        world.install_keys(Party::Node(id));
-        world.kill(id);
-        world.start(id);
+        world.cluster_mut().install_keys(Party::Node(id));
+        world.node_mut(id).kill();
+        world.node_mut(id).start();
         world.elect();
         converge(world);
     }
@@ -40,10 +40,10 @@ fn a_client_is_served_during_a_replacement_of_keys_only_if_it_gets_a_new_key() {
     assert_eq!(call(&mut world, 1, Request::Add(0, 1)), 2);
     take(&mut world, Rotation::Use);
     assert_eq!(call(&mut world, 0, Request::Add(0, 1)), 3);
-    world.install_keys(Party::Client(1));
+    world.cluster_mut().install_keys(Party::Client(1));
     take(&mut world, Rotation::Drop);
     begin(&mut world, 0, Request::Add(0, 100));
     world.run_for(Duration::from_millis(300));
-    assert!(!world.has_completions_of(0) && world.counter_totals()["protector_refused_unknown_key"] > 0);
+    assert!(!world.clients().has_completions_of(0) && world.counter_totals()["protector_refused_unknown_key"] > 0);
     assert_eq!(call(&mut world, 1, Request::Add(0, 1)), 4);
 }

@@ -34,9 +34,9 @@ fn load(s: &mut Scenario, millis: u32) {
 
 /// Pauses some nodes under load.
 fn stall(s: &mut Scenario, nodes: &[u16], millis: u32) {
-    nodes.iter().for_each(|id| s.pause(*id));
+    nodes.iter().for_each(|id| s.node_mut(*id).pause());
     load(s, millis);
-    nodes.iter().for_each(|id| s.resume(*id));
+    nodes.iter().for_each(|id| s.node_mut(*id).resume());
 }
 
 fn suspicions(s: &Scenario) -> u64 {
@@ -55,7 +55,7 @@ fn under_load_a_silent_leader_is_replaced_within_37_ms() {
     for phase in 0..5 {
         let (mut s, [old, ..]) = cluster(|_| {});
         load(&mut s, 20 + phase);
-        s.pause(old);
+        s.node_mut(old).pause();
         s.client(1).begin(Add(1, 1));
         s.client(1).end_within(37 * MS, 1);
     }
@@ -69,7 +69,7 @@ fn stalls_of_11_ms_do_not_delay_the_failover() {
         stall(&mut s, &[old], 11);
         load(&mut s, 20);
     }
-    s.pause(old);
+    s.node_mut(old).pause();
     s.client(1).begin(Add(1, 1));
     s.client(1).end_within(38 * MS, 1);
 }
@@ -83,7 +83,7 @@ fn a_stall_of_15_ms_delays_the_failover_only_while_it_is_remembered() {
         stall(&mut s, &[old], 15);
         s.run_for(since * MS);
         load(&mut s, 20);
-        s.pause(old);
+        s.node_mut(old).pause();
         let began = s.now();
         s.client(1).begin(Add(1, 1));
         s.client(1).end(1);
@@ -151,13 +151,13 @@ fn followers_that_stall_themselves_do_not_shorten_their_wait() {
 /// Links of 10 Mbit/s, whose queues hold `millis` of traffic.
 fn narrow(s: &mut Scenario, millis: usize) {
     let (bandwidth, queue_max) = (Some(10_000_000), millis * 1250);
-    s.set_network(NetworkConfig { bandwidth, queue_max, in_order: true, ..NetworkConfig::default() });
+    s.network_mut().set_config(NetworkConfig { bandwidth, queue_max, in_order: true, ..NetworkConfig::default() });
 }
 
 /// Fills the links of all nodes for `millis`, with datagrams from outside the network.
 fn burst(s: &mut Scenario, millis: usize) {
     for _ in 0..millis {
-        s.send_raw_to_group("10.99.0.1:9".parse().expect("it is an address"), vec![0; 1250].into());
+        s.network_mut().send_raw_to_group("10.99.0.1:9".parse().expect("it is an address"), vec![0; 1250].into());
     }
 }
 
@@ -194,7 +194,7 @@ fn any_packet_of_the_leader_shows_that_it_lives() {
     let (mut s, [leader, cut, other]) = cluster(|config| config.node.limits.fetch.retry_max = 10 * MS);
     exchange_forward_ids(&mut s, leader);
     load(&mut s, 50);
-    s.block(Party::Node(leader), Party::Node(cut));
+    s.network_mut().block(Party::Node(leader), Party::Node(cut));
     let heartbeats = s.lose("heartbeat");
     load(&mut s, 350);
     s.stop(&heartbeats);
@@ -243,9 +243,9 @@ fn a_heartbeat_leaves_before_the_rest_of_its_batch() {
         // After the pause, a tick and the repetition of an Append are due together.
         let acks = s.lose("append_ack");
         load(&mut s, 1);
-        s.pause(leader);
+        s.node_mut(leader).pause();
         s.run_for(10 * MS);
-        s.resume(leader);
+        s.node_mut(leader).resume();
         s.stop(&acks);
         s.run_for(MS);
     }
@@ -303,7 +303,7 @@ fn full_links_cause_no_election_and_few_copies() {
     let packets = [1, 2, 3].map(|id| experiment.world().host(id).packets());
     let (sent, received) = packets.iter().fold((0, 0), |sum, packets| (sum.0 + packets.sent, sum.1 + packets.received));
     // ACKs are short, and replace the copies that clients would otherwise send.
-    let acks: u64 = experiment.world().clients().map(|c| c.counters().acks + c.counters().acks_ignored).sum();
+    let acks: u64 = experiment.world().clients().iter().map(|c| c.counters().acks + c.counters().acks_ignored).sum();
     assert!(
         (sent - acks) * 4 < received,
         "the nodes have sent {sent} datagrams, {acks} of them ACKs, and received {received}"

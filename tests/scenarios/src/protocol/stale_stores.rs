@@ -26,21 +26,21 @@ fn a_node_with_a_stale_store_joins_as_a_new_member() {
     let [_, other, _] = s.cast();
     assert_eq!(s.add(1, 1), 1);
     s.converge();
-    s.kill(other);
+    s.node_mut(other).kill();
     let copy = s.host(other).volume().copy();
-    s.start(other);
+    s.node_mut(other).start();
     // The copy lacks this one write.
     assert_eq!(s.add(1, 1), 2);
     s.converge();
-    s.kill(other);
-    s.put_back_data(other, copy);
-    s.start(other);
+    s.node_mut(other).kill();
+    s.disk_mut(other).put_back(copy);
+    s.node_mut(other).start();
     s.until("the node stops", |world| matches!(world.host(other).stopped(), Some(StopReason::StaleStore { .. })));
-    s.start(other);
+    s.node_mut(other).start();
     s.until("the node is admitted", |world| world.node(other).is_some());
     assert_eq!(s.node(other).unwrap().me().incarnation().0, 2);
     s.until("it votes again", |world| {
-        world.members_settled() && world.members().is_some_and(|all| all.voters().count() == 3)
+        world.nodes().members_settled() && world.nodes().members().is_some_and(|all| all.voters().count() == 3)
     });
     s.converge();
     assert_eq!(s.get(1), 2);
@@ -68,17 +68,17 @@ fn lose_a_write_after_a_start(copying: Copying) -> (Scenario, u16, Vec<u16>) {
     let forgets = if copying.of_leader { leader } else { followers.next().unwrap() };
     let absent: Vec<u16> = followers.take(usize::from(copying.nodes / 2)).collect();
     let running = s.host(forgets).volume().copy();
-    s.kill(forgets);
+    s.node_mut(forgets).kill();
     let copy = if copying.while_running { running } else { s.host(forgets).volume().copy() };
     let peer_hello_acks: Vec<Rule> = absent.iter().map(|id| s.watch("peer_hello_ack").from(*id).to(forgets)).collect();
-    s.start(forgets);
+    s.node_mut(forgets).start();
     s.until("the minority accepts the process", |_| {
         peer_hello_acks.iter().all(|peer_hello_ack| peer_hello_ack.hits() > 0)
     });
-    absent.iter().for_each(|id| s.kill(*id));
+    absent.iter().for_each(|id| s.node_mut(*id).kill());
     assert_eq!(s.add(1, 1), 2);
-    s.running().into_iter().for_each(|id| s.kill(id));
-    s.put_back_data(forgets, copy);
+    s.running().into_iter().for_each(|id| s.node_mut(id).kill());
+    s.disk_mut(forgets).put_back(copy);
     (s, forgets, absent)
 }
 
@@ -86,12 +86,12 @@ fn lose_a_write_after_a_start(copying: Copying) -> (Scenario, u16, Vec<u16>) {
 /// must wait for the others.
 #[track_caller]
 fn the_write_survives(s: &mut Scenario, forgets: u16, absent: &[u16]) {
-    absent.iter().chain([&forgets]).for_each(|id| s.start(*id));
+    absent.iter().chain([&forgets]).for_each(|id| s.node_mut(*id).start());
     s.run_for(500 * MS);
     assert_eq!(s.leader(), None, "nodes without the write must not lead");
-    s.heal();
+    s.network_mut().heal();
     s.until("the stale store is noticed", |world| world.node(forgets).is_some_and(|node| node.stale_store().is_some()));
-    (1..=s.hosts()).filter(|id| *id != forgets && !absent.contains(id)).for_each(|id| s.start(id));
+    (1..=s.hosts()).filter(|id| *id != forgets && !absent.contains(id)).for_each(|id| s.node_mut(id).start());
     assert_eq!(s.get(1), 2);
     s.until("the stale store is given up", |world| {
         matches!(world.host(forgets).stopped(), Some(StopReason::StaleStore { .. }))
@@ -115,9 +115,9 @@ fn a_stale_store_that_lacks_only_a_start_is_noticed() {
 fn a_stale_store_is_noticed_after_several_starts() {
     let (mut s, forgets, absent) = lose_a_write_after_a_start(OF_STOPPED_FOLLOWER);
     for _ in 0..5 {
-        s.start(forgets);
+        s.node_mut(forgets).start();
         s.run_for(10 * MS);
-        s.kill(forgets);
+        s.node_mut(forgets).kill();
     }
     the_write_survives(&mut s, forgets, &absent);
 }
@@ -137,9 +137,9 @@ fn a_stale_store_is_refused_before_it_votes_although_datagrams_are_lost() {
     // Any other message would make the node with a stale store introduce itself at once.
     s.lose("vote|vote_reply|members|state_hash|probe|locate|peer_hello_ack");
     s.lose("members_query").from(absent[0]);
-    s.start(absent[0]);
+    s.node_mut(absent[0]).start();
     let queries = s.lose("members_query").from(forgets);
-    s.start(forgets);
+    s.node_mut(forgets).start();
     // The stale store withholds its vote for 20 ticks of 1 ms.
     s.run_for(10 * MS);
     s.stop(&queries);
@@ -153,17 +153,17 @@ fn a_restarted_follower_is_heard_by_a_leader_that_its_log_does_not_name() {
     let mut s = Scenario::cluster(3).with(|config| (config.node.durable, config.spares) = (true, 1)).registers();
     let [_, lags, _] = s.cast();
     let appends = s.lose("append|bodies").to(lags);
-    s.repeat("the node is admitted", |world| world.admit(4, true));
+    s.repeat("the node is admitted", |world| world.cluster_mut().admit(4, true));
     s.until("it votes", |world| {
-        world.members_settled() && world.members().is_some_and(|all| all.voters().count() == 4)
+        world.nodes().members_settled() && world.nodes().members().is_some_and(|all| all.voters().count() == 4)
     });
-    s.request_transfer(Some(4)).unwrap();
+    s.cluster_mut().request_transfer(Some(4)).unwrap();
     s.until("it leads", |world| world.leader() == Some(4));
     s.run_for(300 * MS);
-    s.kill(lags);
+    s.node_mut(lags).kill();
     // The follower learns the membership from the old members first.
     let queries = s.lose("members_query").from(lags).to(4);
-    s.start(lags);
+    s.node_mut(lags).start();
     s.run_for(50 * MS);
     assert_eq!(s.node(lags).unwrap().membership().voters().count(), 3);
     s.stop(&queries);
@@ -182,9 +182,9 @@ fn a_node_that_continues_alone_answers_no_uncommitted_entry() {
     let appends = s.lose("append").from(leader);
     s.client(0).begin(Add(1, 1));
     s.until("the write is ordered", |_| appends.hits() > 0);
-    [first, second].into_iter().for_each(|id| s.kill(id));
+    [first, second].into_iter().for_each(|id| s.node_mut(id).kill());
     s.until("the leader steps down", |world| world.leader().is_none());
-    s.recover(leader).unwrap();
+    s.node_mut(leader).recover().unwrap();
     let outcome = s.client(0).end_within(20 * SECOND, 1).remove(0).outcome;
     assert!(!matches!(outcome, r2p2::client::Outcome::Ok(_)), "{outcome:?}");
 }
@@ -196,14 +196,14 @@ fn a_node_that_continues_alone_answers_no_read_of_the_old_cluster() {
     let [leader, first, second] = s.cast();
     assert_eq!(s.add(1, 1), 1);
     s.converge();
-    [first, second].into_iter().for_each(|id| s.kill(id));
+    [first, second].into_iter().for_each(|id| s.node_mut(id).kill());
     s.client(0).begin(Add(1, 1));
     s.run_for(MS);
     // The reads take turns among the nodes.
     s.client(0).begin_many(6, Get(1));
     s.until("the leader steps down", |world| world.leader().is_none());
     assert!(s.counters(leader).direct_reads_received > 0);
-    s.recover(leader).unwrap();
+    s.node_mut(leader).recover().unwrap();
     for ended in s.client(0).end_within(20 * SECOND, 7) {
         assert!(!matches!(ended.outcome, r2p2::client::Outcome::Ok(_)), "{:?}", ended.outcome);
     }
@@ -215,11 +215,11 @@ fn a_node_that_continues_alone_orders_no_request_of_the_old_cluster() {
     let mut s = cluster();
     let [leader, first, second] = s.cast();
     assert_eq!(s.add(1, 1), 1);
-    [first, second].into_iter().for_each(|id| s.kill(id));
+    [first, second].into_iter().for_each(|id| s.node_mut(id).kill());
     s.until("the leader steps down", |world| world.leader().is_none());
     s.client(0).begin(Add(1, 1));
     s.until("the write waits", |world| !world.node(leader).unwrap().unordered().is_empty());
-    s.recover(leader).unwrap();
+    s.node_mut(leader).recover().unwrap();
     assert!(s.node(leader).unwrap().unordered().is_empty());
 }
 
@@ -234,14 +234,14 @@ fn a_node_that_joins_a_survivor_answers_no_uncommitted_entry() {
     (0..3).for_each(|_| _ = s.client(0).begin(Add(1, 1)));
     s.run_for(5 * MS);
     assert!(appends.hits() > 0);
-    [first, second].into_iter().for_each(|id| s.kill(id));
+    [first, second].into_iter().for_each(|id| s.node_mut(id).kill());
     s.until("the leader steps down", |world| world.leader().is_none());
-    s.recover(leader).unwrap();
-    s.heal();
+    s.node_mut(leader).recover().unwrap();
+    s.network_mut().heal();
     for id in [first, second] {
-        s.replace_disk(id);
-        s.start_with(id, simulator::world::Launch { join: true, ..Default::default() });
-        s.until("the node has joined", |world| world.node(id).is_some() && world.members_settled());
+        s.disk_mut(id).replace();
+        s.node_mut(id).start_with(simulator::world::Launch { join: true, ..Default::default() });
+        s.until("the node has joined", |world| world.node(id).is_some() && world.nodes().members_settled());
     }
     for ended in s.client(0).end_within(20 * SECOND, 3) {
         assert!(!matches!(ended.outcome, r2p2::client::Outcome::Ok(_)), "{:?}", ended.outcome);
@@ -256,14 +256,14 @@ fn a_stale_store_hears_members_that_have_restarted_since() {
     assert_eq!(s.add(1, 1), 1);
     let copy = s.host(forgets).volume().copy();
     for id in [first, second] {
-        s.kill(id);
-        s.start(id);
+        s.node_mut(id).kill();
+        s.node_mut(id).start();
         s.run_for(200 * MS);
     }
-    s.kill(forgets);
+    s.node_mut(forgets).kill();
     assert_eq!(s.add(1, 1), 2);
-    s.put_back_data(forgets, copy);
-    s.start(forgets);
+    s.disk_mut(forgets).put_back(copy);
+    s.node_mut(forgets).start();
     s.until("the stale store is given up", |world| {
         matches!(world.host(forgets).stopped(), Some(StopReason::StaleStore { .. }))
     });
@@ -275,14 +275,14 @@ fn many_restarts_of_complete_data_are_no_stale_store() {
     let mut s = cluster();
     let [_, restarts, away] = s.cast();
     assert_eq!(s.add(1, 1), 1);
-    s.kill(away);
+    s.node_mut(away).kill();
     for n in 0..STARTS_MAX as u64 + 5 {
-        s.kill(restarts);
-        s.start(restarts);
+        s.node_mut(restarts).kill();
+        s.node_mut(restarts).start();
         // Some processes end before their start is stored, or before they are accepted.
         s.run_for(Duration::from_micros(100 * (n % 8)));
     }
-    s.start(away);
+    s.node_mut(away).start();
     assert_eq!(s.add(1, 1), 2);
     s.run_for(200 * MS);
     assert!((1..=3).all(|id| !is_outdated(&s, id)));
@@ -298,18 +298,18 @@ fn a_node_with_a_stale_store_elects_no_leader() {
     assert_eq!(s.add(1, 1), 1);
     s.converge();
     let copy = s.host(forgets).volume().copy();
-    s.kill(absent);
+    s.node_mut(absent).kill();
     assert_eq!(s.add(1, 1), 2);
-    s.kill(forgets);
-    s.put_back_data(forgets, copy);
-    s.start(forgets);
+    s.node_mut(forgets).kill();
+    s.disk_mut(forgets).put_back(copy);
+    s.node_mut(forgets).start();
     s.run_for(5 * MS);
-    s.kill(leader);
-    s.start(absent);
+    s.node_mut(leader).kill();
+    s.node_mut(absent).start();
     s.run_for(2 * SECOND);
     assert!(is_outdated(&s, forgets));
     assert_eq!(s.leader(), None, "nodes without the write must not lead");
-    s.start(leader);
+    s.node_mut(leader).start();
     assert_eq!(s.get(1), 2);
 }
 
@@ -322,9 +322,9 @@ fn a_node_with_a_stale_store_inherits_no_votes() {
     s.lose("refused");
     let votes = s.hold("vote_reply").to(1);
     s.until("a pre-vote for n1 is on its way", |_| votes.hits() > 0);
-    s.kill(1);
-    s.put_back_data(1, copy);
-    s.start(1);
+    s.node_mut(1).kill();
+    s.disk_mut(1).put_back(copy);
+    s.node_mut(1).start();
     let asked = s.lose("vote").from(1);
     s.until("the second process asks for pre-votes", |_| asked.hits() > 0);
     s.release(&votes);
@@ -345,15 +345,15 @@ fn a_stale_store_is_found_after_a_restart_of_all_nodes() {
     assert_eq!(s.add(1, 1), 2);
     s.run_for(300 * MS);
     for id in 1..=3 {
-        s.kill(id);
+        s.node_mut(id).kill();
     }
     s.stop(&appends);
-    s.put_back_data(forgets, copy);
-    s.start(witness);
-    s.start(forgets);
+    s.disk_mut(forgets).put_back(copy);
+    s.node_mut(witness).start();
+    s.node_mut(forgets).start();
     s.run_for(2 * SECOND);
     assert!(is_outdated(&s, forgets) && s.leader().is_none());
-    s.start(leader);
+    s.node_mut(leader).start();
     assert_eq!(s.get(1), 2);
     s.until("the stale store is given up", |world| world.host(forgets).stopped().is_some());
 }
@@ -371,17 +371,17 @@ fn after_a_power_failure_an_operator_decides() {
         copies.push((id, s.host(id).volume().copy()));
     }
     for (id, copy) in copies {
-        s.kill(id);
-        s.put_back_data(id, copy);
+        s.node_mut(id).kill();
+        s.disk_mut(id).put_back(copy);
     }
     for id in all {
-        s.start(id);
+        s.node_mut(id).start();
     }
     s.run_for(5 * SECOND);
     let [oldest, older, newest] = all;
     assert_eq!([oldest, older, newest].map(|id| is_outdated(&s, id)), [true, true, false]);
     assert_eq!(s.leader(), None);
-    s.recover(newest).unwrap();
+    s.node_mut(newest).recover().unwrap();
     // The sessions end with the earlier timeline.
     assert_eq!(s.client(0).call(Get(1)), r2p2::client::Outcome::Expired);
     assert_eq!(s.get(1), 3);
@@ -398,8 +398,8 @@ fn late_messages_of_an_earlier_process_stop_no_node() {
         assert_eq!(s.add(1, 1), n);
     }
     s.stop(&held);
-    s.kill(other);
-    s.start(other);
+    s.node_mut(other).kill();
+    s.node_mut(other).start();
     for n in 6..=9 {
         assert_eq!(s.add(1, 1), n);
     }
@@ -417,10 +417,10 @@ fn a_restarted_node_votes_when_all_members_have_confirmed_its_data() {
     let mut s = cluster();
     let [leader, other, third] = s.cast();
     assert_eq!(s.add(1, 1), 1);
-    s.kill(leader);
-    s.kill(other);
+    s.node_mut(leader).kill();
+    s.node_mut(other).kill();
     let replies = s.lose("peer_hello_ack").to(other);
-    s.start(other);
+    s.node_mut(other).start();
     s.run_for(10 * MS);
     let early = s.counters(other);
     s.stop(&replies);

@@ -13,21 +13,21 @@ use simulator::{Party, World};
 use crate::common::{MS, SECOND, US};
 
 fn has_voters(world: &World, count: usize) -> bool {
-    world.members_settled()
-        && world.members().is_some_and(|all| all.voters().count() == count)
+    world.nodes().members_settled()
+        && world.nodes().members().is_some_and(|all| all.voters().count() == count)
         && world.running().len() == count
 }
 
 /// Starts a node again with the options of its first start. Its configuration lists only the first
 /// members.
 fn restart(s: &mut Scenario, id: u16) {
-    s.kill(id);
-    s.start_with(id, Launch { knows_first_only: true, ..Launch::default() });
+    s.node_mut(id).kill();
+    s.node_mut(id).start_with(Launch { knows_first_only: true, ..Launch::default() });
 }
 
 fn wipe(s: &mut Scenario, id: u16) {
-    s.kill(id);
-    s.replace_disk(id);
+    s.node_mut(id).kill();
+    s.disk_mut(id).replace();
     restart(s, id);
 }
 
@@ -59,14 +59,14 @@ fn nodes_without_data_begin_no_cluster_while_the_others_pause() {
             .with(|config| (config.node.durable, config.spares, config.operators) = (true, all - first, 1));
         let mut s = setup.registers();
         assert_eq!(s.add(1, 1), 1);
-        (first + 1..=all).for_each(|id| s.start_with(id, Launch::default()));
+        (first + 1..=all).for_each(|id| s.node_mut(id).start_with(Launch::default()));
         s.until("the cluster has grown", |world| has_voters(world, all.into()));
         let others: Vec<u16> = (1..=all).filter(|id| !wiped.contains(id)).collect();
-        others.iter().for_each(|id| s.pause(*id));
+        others.iter().for_each(|id| s.node_mut(*id).pause());
         wiped.iter().for_each(|id| wipe(&mut s, *id));
         s.run_for(2 * SECOND);
         assert_eq!(s.running(), others);
-        others.iter().for_each(|id| s.resume(*id));
+        others.iter().for_each(|id| s.node_mut(*id).resume());
         if all > 3 || first == 1 {
             s.until("the nodes have returned", |world| has_voters(world, all.into()));
             assert_eq!(s.get(1), 1);
@@ -80,7 +80,7 @@ fn nodes_without_data_begin_no_cluster_while_the_others_pause() {
 fn init_fails_while_a_node_is_silent() {
     let mut s = Scenario::cluster(3).with(|config| config.operators = 1).registers();
     assert_eq!(s.add(1, 1), 1);
-    s.isolate(1, &[]);
+    s.network_mut().isolate(1, &[]);
     [2, 3].into_iter().for_each(|id| restart(&mut s, id));
     assert!(matches!(init(&mut s, &[]), Err(InitError::Silent(silent)) if silent == [NodeId(1)]));
     assert!(matches!(init(&mut s, &[NodeId(1), NodeId(2)]), Err(InitError::Mismatch(_))));
@@ -91,7 +91,7 @@ fn init_fails_while_a_node_is_silent() {
 #[test]
 fn init_fails_while_a_waiting_node_hears_a_member_that_is_not_configured() {
     let mut s = Scenario::cluster(1).with(|config| (config.spares, config.operators) = (1, 1)).registers();
-    s.start_with(2, Launch::default());
+    s.node_mut(2).start_with(Launch::default());
     s.until("the cluster has grown", |world| has_voters(world, 2));
     restart(&mut s, 1);
     s.run_for(SECOND);
@@ -102,8 +102,8 @@ fn init_fails_while_a_waiting_node_hears_a_member_that_is_not_configured() {
 #[test]
 fn init_begins_without_a_minority() {
     let mut s = waiting();
-    s.kill(1);
-    s.permit_cluster();
+    s.node_mut(1).kill();
+    s.cluster_mut().permit_founding();
     init(&mut s, &[NodeId(1)]).unwrap();
     assert_eq!(s.add(1, 1), 1);
     restart(&mut s, 1);
@@ -116,7 +116,7 @@ fn init_begins_without_a_minority() {
 #[test]
 fn the_other_nodes_learn_an_interrupted_init_from_the_first() {
     let mut s = waiting();
-    s.permit_cluster();
+    s.cluster_mut().permit_founding();
     let operator = Party::Client(1);
     let node = |id| ConfiguredNode { node: NodeId(id), address: request_address(id), joins: false };
     let mut terminal = Terminal::new(Purpose::Members);
@@ -126,7 +126,7 @@ fn the_other_nodes_learn_an_interrupted_init_from_the_first() {
         terminal.poll(&mut s);
         s.run_for(100 * US);
     }
-    (1..=3).for_each(|id| s.block(operator, Party::Node(id)));
+    (1..=3).for_each(|id| s.network_mut().block(operator, Party::Node(id)));
     assert_eq!(s.running(), [1]);
     s.until("all nodes run", |world| has_voters(world, 3));
 }
@@ -136,10 +136,10 @@ fn the_other_nodes_learn_an_interrupted_init_from_the_first() {
 fn a_learner_without_data_stays_a_learner() {
     let mut s = Scenario::cluster(3).with(|config| config.spares = 1).registers();
     s.elect();
-    s.repeat("the learner is admitted", |world| world.admit(4, false));
+    s.repeat("the learner is admitted", |world| world.cluster_mut().admit(4, false));
     restart(&mut s, 4);
     s.until("the node runs", |world| world.node(4).is_some());
-    let (id, member) = s.members().unwrap().of_node(NodeId(4)).unwrap();
+    let (id, member) = s.nodes().members().unwrap().of_node(NodeId(4)).unwrap();
     assert_eq!((id.incarnation().0, member.role), (2, MemberRole::Learner { promote: false }));
 }
 
@@ -150,17 +150,17 @@ fn a_node_with_a_new_disk_does_not_believe_a_deposed_leader() {
     let [deposed, wiped, ..] = s.cast::<5>();
     assert_eq!(s.add(1, 1), 1);
     // Its clock stands still, so it leads for itself while the others replace a member.
-    s.set_clock_back(Party::Node(deposed), 100 * SECOND);
-    s.isolate(deposed, &[]);
+    s.clocks_mut().set_back(Party::Node(deposed), 100 * SECOND);
+    s.network_mut().isolate(deposed, &[]);
     wipe(&mut s, wiped);
-    s.until("the second incarnation votes", |world| world.node(wiped).is_some() && world.members_settled());
-    s.reconnect();
+    s.until("the second incarnation votes", |world| world.node(wiped).is_some() && world.nodes().members_settled());
+    s.network_mut().reconnect();
     let others: Vec<u16> = (1..=5).filter(|id| ![deposed, wiped].contains(id)).collect();
-    others.iter().for_each(|id| s.isolate(*id, &others));
+    others.iter().for_each(|id| s.network_mut().isolate(*id, &others));
     wipe(&mut s, wiped);
     s.run_for(100 * MS);
-    s.heal();
-    s.let_clocks_run();
+    s.network_mut().heal();
+    s.clocks_mut().let_run();
     s.until("the node runs", |world| world.node(wiped).is_some());
     assert_eq!(s.node(wiped).unwrap().me().incarnation().0, 3);
     assert_eq!(s.get(1), 1);
@@ -179,7 +179,7 @@ fn a_restore_does_not_choose_between_the_backups_of_two_timelines() {
     (1..=20).for_each(|n| assert_eq!(s.add(1, 1), n));
     let second = backup(&mut s);
     (1..=3).for_each(|id| restart(&mut s, id));
-    s.permit_cluster();
+    s.cluster_mut().permit_founding();
     init(&mut s, &[]).unwrap();
     let third = backup(&mut s);
     assert!(third.index < second.index);

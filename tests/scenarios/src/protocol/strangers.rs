@@ -25,7 +25,7 @@ fn a_second_process_with_a_known_node_id_is_refused() {
     acknowledge(&mut s, leader, peer_address(twin), twin, 0xbad, ack);
     assert_eq!(s.counters(leader).peer_messages_ignored_other_process, 1);
     assert_eq!(s.commit(leader), commit);
-    s.heal();
+    s.network_mut().heal();
     assert_eq!(s.client(0).values(1), [1]);
     // The refusal names the boot id that it is meant for, so the process that the group knows
     // continues.
@@ -55,7 +55,7 @@ fn spoofed_acknowledgements_are_counted_and_commit_nothing() {
     let mut packet = captured.recv().unwrap();
     let matched = r2p2::wire::HEADER_LEN + hovercraft_core::message::ENVELOPE_LEN + 2;
     packet[matched..matched + 8].copy_from_slice(&(1u64 << 40).to_be_bytes());
-    s.send_raw(peer_address(other), peer_address(leader), packet.into());
+    s.network_mut().send_raw(peer_address(other), peer_address(leader), packet.into());
     s.run_for(100 * US);
     assert_eq!(s.counters(leader).acks_ignored_beyond_log, 1);
     assert_eq!(s.commit(leader), commit);
@@ -71,7 +71,7 @@ fn garbage_from_a_members_address_is_counted_and_harmless() {
     let version = hovercraft_core::message::VERSION;
     let not_ours = [&[0xcc, 8, 0x71, 0xc0, 0, 1, 0, 1][..], &[0xcc, 8, 0x71, 0xc0, 0, 1, 0, 1, version, 99, 0, 1]];
     for packet in not_r2p2.into_iter().chain(not_ours) {
-        s.send_raw(peer_address(other), peer_address(leader), Bytes::copy_from_slice(packet));
+        s.network_mut().send_raw(peer_address(other), peer_address(leader), Bytes::copy_from_slice(packet));
     }
     s.run_for(MS);
     let counters = s.counters(leader);
@@ -86,6 +86,6 @@ fn acknowledge(s: &mut Scenario, leader: u16, from: Address, id: u16, boot_id: u
     let envelope = Envelope::new(GroupId(1), member, boot_id, s.term(leader));
     let mut packet = vec![0xcc, 8, 0x71, 0xc0, 0, 1, 0, 1];
     packet.extend_from_slice(&Message::AppendAck(ack).emit(&envelope));
-    s.send_raw(from, peer_address(leader), packet.into());
+    s.network_mut().send_raw(from, peer_address(leader), packet.into());
     s.run_for(100 * US);
 }

@@ -55,7 +55,7 @@ fn offer(s: &mut Scenario, (clients, each): (usize, usize), len: usize, tenths: 
     let verdict = |_| {
         for _ in 0..100 {
             for client in 0..clients {
-                s.completions(client);
+                s.client_mut(client).take_completions();
                 let missing = each.saturating_sub(s.client(client).outstanding());
                 s.client(client).begin_many(missing, (Kind::Write, body.clone()));
             }
@@ -87,7 +87,7 @@ fn overload(mut s: Scenario, len: usize) -> Vec<Waits> {
     let mut ids = s.running();
     ids.sort_by_key(|id| *id != leader(&s));
     let waits = ids.into_iter().map(|id| status(&s, id).waits).collect();
-    s.until("the clients have sent everything", |world| world.clients().all(|client| client.outstanding() == 0));
+    s.until("the clients have sent everything", |world| world.clients().iter().all(|client| client.outstanding() == 0));
     assert_eq!(offer(&mut s, (1, 1), len, 30).last(), Some(&false));
     waits
 }
@@ -235,10 +235,10 @@ fn an_idle_cluster_serves_and_one_whose_disks_freeze_does_not() {
 fn an_idle_leader_serves_only_with_a_majority() {
     let mut s = cluster(3).registers();
     let [_, a, b] = s.cast();
-    s.kill(a);
+    s.node_mut(a).kill();
     s.run_for(2 * STALL_MAX);
     assert_eq!(serving(&s), [true; 2]);
-    s.kill(b);
+    s.node_mut(b).kill();
     s.run_for(STALL_MAX);
     assert_eq!(serving(&s), [false]);
 }

@@ -57,7 +57,7 @@ fn cluster() -> World {
 
 fn write(world: &mut World, count: usize) {
     for key in 0..count {
-        world.submit(0, Kind::Write, vec![key as u8; 20]);
+        world.client_mut(0).submit(Kind::Write, vec![key as u8; 20]);
         drain(world, 0, 1);
         world.run_for(2 * MS);
     }
@@ -73,14 +73,14 @@ fn lose_tables(world: &mut World, ids: &[u16]) {
 #[test]
 fn two_nodes_without_tables_continue_from_the_older_tables_of_the_third() {
     let mut world = cluster();
-    world.kill(3);
+    world.node_mut(3).kill();
     write(&mut world, 4 * CHECKPOINT_AFTER);
-    world.isolate(1, &[]);
+    world.network_mut().isolate(1, &[]);
     lose_tables(&mut world, &[1, 2]);
-    world.heal();
+    world.network_mut().heal();
     assert!(!world.run_until(5 * SECOND, |world| world.leader().is_some()), "they are passive");
     assert!([1, 2].iter().all(|id| world.applier(*id).unwrap().applied() == 0));
-    world.start(3);
+    world.node_mut(3).start();
     write(&mut world, 1);
     converge(&mut world);
     assert_eq!([1, 2, 3].map(|id| counters(&world, id).snapshots_received), [1, 1, 0]);
@@ -91,16 +91,16 @@ fn two_nodes_without_tables_continue_from_the_older_tables_of_the_third() {
 fn nodes_without_tables_elect_no_leader_by_an_outdated_membership() {
     let mut world = cluster();
     for id in [4, 5] {
-        assert!(world.run_until(5 * SECOND, |world| matches!(world.admit(id, true), Ok(Some(_)))));
-        assert!(world.run_until(5 * SECOND, |world| world.members_settled()));
+        assert!(world.run_until(5 * SECOND, |world| matches!(world.cluster_mut().admit(id, true), Ok(Some(_)))));
+        assert!(world.run_until(5 * SECOND, |world| world.nodes().members_settled()));
     }
     write(&mut world, 12 * CHECKPOINT_AFTER);
-    (1..=5).for_each(|id| world.isolate(id, &[]));
+    (1..=5).for_each(|id| world.network_mut().isolate(id, &[]));
     lose_tables(&mut world, &[1, 2]);
-    (3..=5).for_each(|id| world.kill(id));
-    world.heal();
+    (3..=5).for_each(|id| world.node_mut(id).kill());
+    world.network_mut().heal();
     assert!(!world.run_until(3 * SECOND, |world| world.leader().is_some()), "two of five are no majority");
-    world.start(5);
+    world.node_mut(5).start();
     write(&mut world, 1);
     converge(&mut world);
 }
@@ -109,23 +109,23 @@ fn nodes_without_tables_elect_no_leader_by_an_outdated_membership() {
 #[test]
 fn without_recent_tables_there_are_no_elections_until_the_operator_recovers_the_intact_node() {
     let mut world = cluster();
-    world.kill(3);
+    world.node_mut(3).kill();
     write(&mut world, 12 * CHECKPOINT_AFTER);
-    world.isolate(1, &[]);
+    world.network_mut().isolate(1, &[]);
     lose_tables(&mut world, &[1, 2]);
-    world.heal();
-    world.start(3);
+    world.network_mut().heal();
+    world.node_mut(3).start();
 
     let terms = |world: &World| [1, 2, 3].map(|id| world.node(id).unwrap().consensus().term());
     let before = terms(&world);
     assert!(!world.run_until(10 * SECOND, |world| world.leader().is_some()));
     assert_eq!(terms(&world), before);
 
-    assert!(world.recover(1).is_err(), "a node without tables has no state to continue from");
-    world.kill(1);
-    world.kill(2);
-    world.begin_recovery(3);
-    world.recover(3).unwrap();
+    assert!(world.node_mut(1).recover().is_err(), "a node without tables has no state to continue from");
+    world.node_mut(1).kill();
+    world.node_mut(2).kill();
+    world.cluster_mut().begin_recovery(3);
+    world.node_mut(3).recover().unwrap();
     assert!(world.run_until(5 * SECOND, |world| world.leader() == Some(3)));
     world.run_for(SECOND);
     assert_eq!(world.service::<Tally>(3).0.get(&[0; 20]).unwrap()[..], [1]);
@@ -135,10 +135,10 @@ fn without_recent_tables_there_are_no_elections_until_the_operator_recovers_the_
 fn a_node_without_space_for_a_transfer_keeps_its_tables_and_holds_no_log() {
     let mut world = cluster();
     let checkpoint = world.node(3).unwrap().snapshots().map(|info| info.index).max();
-    world.kill(3);
+    world.node_mut(3).kill();
     write(&mut world, 12 * CHECKPOINT_AFTER);
     world.host_mut(3).volume_mut().squeeze(Squeeze::Tight, Instant::FAR_FUTURE);
-    world.start(3);
+    world.node_mut(3).start();
     world.run_for(2 * SECOND);
     let status = world.node(3).unwrap().status(world.now());
     assert_eq!(status.missing_room.unwrap().bytes, 1);
@@ -163,24 +163,24 @@ fn a_leader_below_its_floor_exits_and_catches_up_when_there_is_space() {
     write(&mut world, 10);
 
     world.host_mut(full).volume_mut().free_space();
-    world.start(full);
+    world.node_mut(full).start();
     converge(&mut world);
 }
 
 #[test]
 fn idle_restarts_keep_the_entries_that_a_follower_has_missed() {
     let mut world = cluster();
-    world.kill(3);
+    world.node_mut(3).kill();
     write(&mut world, 5 * CHECKPOINT_AFTER);
     for _ in 0..3 {
         for id in [1, 2] {
-            world.kill(id);
-            world.start(id);
+            world.node_mut(id).kill();
+            world.node_mut(id).start();
         }
         world.elect();
     }
 
-    world.start(3);
+    world.node_mut(3).start();
     converge(&mut world);
     assert_eq!(counters(&world, 3).snapshots_received, 0);
 }

@@ -32,21 +32,21 @@ fn set_clocks(world: &mut Office, error_s: i64) {
 }
 
 fn restart_all(world: &mut Office, down: Duration) {
-    (1..=3).for_each(|id| world.kill(id));
+    (1..=3).for_each(|id| world.node_mut(id).kill());
     world.run_for(down);
-    (1..=3).for_each(|id| world.start(id));
+    (1..=3).for_each(|id| world.node_mut(id).start());
     world.elect();
 }
 
 fn restart(world: &mut Office, id: u16) {
-    world.kill(id);
-    world.start(id);
+    world.node_mut(id).kill();
+    world.node_mut(id).start();
     world.elect();
     world.run_for(200 * MS);
 }
 
 fn accept(world: &mut Office) {
-    world.running().into_iter().for_each(|id| world.accept_time(id));
+    world.running().into_iter().for_each(|id| world.node_mut(id).accept_time());
     world.run_for(200 * MS);
 }
 
@@ -74,9 +74,9 @@ fn token(world: &mut Office, client: usize) -> (u64, Duration) {
 /// Lets the leader continue alone.
 fn recover(world: &mut Office) {
     let survivor = world.elect();
-    (1..=3).for_each(|id| world.kill(id));
-    world.start(survivor);
-    world.recover(survivor).unwrap();
+    (1..=3).for_each(|id| world.node_mut(id).kill());
+    world.node_mut(survivor).start();
+    world.node_mut(survivor).recover().unwrap();
     world.run_for(100 * MS);
 }
 
@@ -99,7 +99,7 @@ fn idle_time_before_a_restart_counts_for_sessions_and_then_the_writes_end() {
         config.client.session_expiry = Some(14 * SECOND);
     });
     call(&mut world, 0, &Request::Time);
-    (1..=3).for_each(|id| world.block(Party::Client(0), Party::Node(id)));
+    (1..=3).for_each(|id| world.network_mut().block(Party::Client(0), Party::Node(id)));
     world.run_for(11 * SECOND);
     restart_all(&mut world, SECOND);
     world.run_for(5 * SECOND);
@@ -170,9 +170,9 @@ fn a_confirmed_jump_is_followed_in_both_directions_and_fires_no_timer() {
 #[test]
 fn time_during_which_the_cluster_was_down_needs_no_confirmation() {
     let mut world = started(7, 0);
-    (1..=3).for_each(|id| world.kill(id));
+    (1..=3).for_each(|id| world.node_mut(id).kill());
     set_clocks(&mut world, YEAR_S);
-    (1..=3).for_each(|id| world.start(id));
+    (1..=3).for_each(|id| world.node_mut(id).start());
     assert_agreed(&mut world, YEAR_S);
     assert_eq!(refusing(&world), 0);
 }
@@ -180,11 +180,11 @@ fn time_during_which_the_cluster_was_down_needs_no_confirmation() {
 #[test]
 fn a_wrong_time_that_got_in_runs_on_until_an_operator_takes_it_back() {
     let mut world = started(8, YEAR_S);
-    (1..=3).for_each(|id| world.kill(id));
+    (1..=3).for_each(|id| world.node_mut(id).kill());
     set_clocks(&mut world, 0);
     // The next leader knows the clocks before it knows the agreed time.
     (1..=3).for_each(|id| world.host_mut(id).settings_mut().service_delay = 20 * MS);
-    (1..=3).for_each(|id| world.start(id));
+    (1..=3).for_each(|id| world.node_mut(id).start());
     call(&mut world, 0, &Request::Time);
     world.run_for(3 * SECOND);
     assert_agreed(&mut world, YEAR_S);
@@ -225,9 +225,9 @@ fn tokens_rise_behind_bundles_although_the_clocks_of_a_new_timeline_are_behind()
     let mut world =
         office(13, |config| (config.node.durable, config.clients, config.client.bundle_max) = (true, 2, 32));
     token(&mut world, 0);
-    world.submit_together(0, vec![(Kind::Write, encode(&Request::Time)); 60]);
+    world.client_mut(0).submit_together(vec![(Kind::Write, encode(&Request::Time)); 60]);
     world.run_for(100 * MS);
-    world.completions(0);
+    world.client_mut(0).take_completions();
     let before = token(&mut world, 0).0;
     set_clocks(&mut world, -10);
     recover(&mut world);
@@ -256,7 +256,7 @@ fn a_new_timeline_waits_for_earlier_leases_and_a_restart_does_not() {
     assert_eq!(token(&mut world, 0).1, Duration::ZERO);
     recover(&mut world);
     assert!((4 * SECOND..5 * SECOND).contains(&token(&mut world, 1).1));
-    world.command(|node, now| node.change_setting(now, "timing.lease_wait_s", 60)).unwrap();
+    world.cluster_mut().command(|node, now| node.change_setting(now, "timing.lease_wait_s", 60)).unwrap();
     assert!((59 * SECOND..60 * SECOND).contains(&token(&mut world, 1).1));
 }
 

@@ -21,16 +21,20 @@ fn a_timer_fires_at_its_time_although_the_cluster_is_idle() {
     assert_eq!(call(&mut world, 0, &Request::Remind(300 * MS)), DeskReply::Done);
     let asked = world.now();
     world.run_for(290 * MS);
-    assert_eq!(world.events(0), []);
+    assert_eq!(world.client_mut(0).take_events(), []);
     world.run_for(15 * MS);
-    let rang = notes(world.events(0));
+    let rang = notes(world.client_mut(0).take_events());
     assert_eq!(rang.len(), 1);
     assert!((298 * MS..303 * MS).contains(&rang[0].0.since(asked)), "{:?} after {asked:?}", rang[0]);
     // The acknowledgement is the last entry.
     world.run_for(100 * MS);
     let last = last_index(&world);
     world.run_for(20 * SECOND);
-    assert_eq!((last_index(&world), world.events(0)), (last, vec![]), "an idle cluster writes nothing");
+    assert_eq!(
+        (last_index(&world), world.client_mut(0).take_events()),
+        (last, vec![]),
+        "an idle cluster writes nothing"
+    );
 }
 
 #[test]
@@ -69,11 +73,11 @@ fn a_lease_keeps_its_end_when_the_leader_dies_after_an_idle_time() {
     call(&mut world, 0, &Request::Remind(1000 * MS));
     let asked = world.now();
     world.run_for(800 * MS);
-    world.kill(leader);
+    world.node_mut(leader).kill();
     world.run_for(190 * MS);
-    assert_eq!(world.events(0), []);
+    assert_eq!(world.client_mut(0).take_events(), []);
     world.run_for(100 * MS);
-    let rang = notes(world.events(0));
+    let rang = notes(world.client_mut(0).take_events());
     assert!((998 * MS..1050 * MS).contains(&rang[0].0.since(asked)), "{:?} after {asked:?}", rang[0]);
 }
 
@@ -82,14 +86,14 @@ fn a_lost_message_is_retransmitted_until_the_client_has_it() {
     let mut world = office(5, |config| config.clients = 2);
     world.elect();
     call(&mut world, 0, &Request::Time);
-    let rule = world.lose_when(|flight| flight.what == "event");
+    let rule = world.network_mut().lose_when(|flight| flight.what == "event");
     for number in 0..40 {
         call(&mut world, 1, &Request::Tell(number));
     }
-    assert_eq!(world.events(0), []);
-    world.remove_rule(rule);
+    assert_eq!(world.client_mut(0).take_events(), []);
+    world.network_mut().remove_rule(rule);
     world.run_for(500 * MS);
-    let told: Vec<Note> = notes(world.events(0)).into_iter().map(|(_, note)| note).collect();
+    let told: Vec<Note> = notes(world.client_mut(0).take_events()).into_iter().map(|(_, note)| note).collect();
     assert_eq!(told, (0..40).map(Note::Told).collect::<Vec<_>>());
     world.run_for(500 * MS);
     let applier = world.applier(1).expect("the node runs");
@@ -101,21 +105,21 @@ fn timers_and_messages_survive_a_restart_from_a_snapshot() {
     let mut world = office(7, |config| (config.clients, config.node.durable) = (2, true));
     world.elect();
     call(&mut world, 0, &Request::Remind(1000 * MS));
-    let rule = world.lose_when(|flight| flight.what == "event");
+    let rule = world.network_mut().lose_when(|flight| flight.what == "event");
     call(&mut world, 1, &Request::Tell(7));
     for id in 1..=3 {
-        assert!(world.take_snapshot(id));
+        assert!(world.node_mut(id).take_snapshot());
     }
     world.run_for(300 * MS);
     for id in 1..=3 {
-        world.kill(id);
+        world.node_mut(id).kill();
     }
     for id in 1..=3 {
-        world.start(id);
+        world.node_mut(id).start();
     }
-    world.remove_rule(rule);
+    world.network_mut().remove_rule(rule);
     world.run_for(2000 * MS);
-    let got: Vec<Note> = notes(world.events(0)).into_iter().map(|(_, note)| note).collect();
+    let got: Vec<Note> = notes(world.client_mut(0).take_events()).into_iter().map(|(_, note)| note).collect();
     assert!(matches!(got[..], [Note::Told(7), Note::Rang(_)]), "{got:?}");
 }
 
@@ -133,7 +137,7 @@ fn a_dead_client_loses_its_session_after_the_time_that_it_has_chosen() {
     let until = world.client(0).session_until().expect("the session is open");
     let (now, local) = (world.now(), world.local_now(Party::Client(0)));
     for id in 1..=3 {
-        world.block(Party::Client(0), Party::Node(id));
+        world.network_mut().block(Party::Client(0), Party::Node(id));
     }
     world.run_for(until.since(local));
     assert!(desk(&world).ended.is_empty(), "the session exists as long as the client may believe");
@@ -141,15 +145,18 @@ fn a_dead_client_loses_its_session_after_the_time_that_it_has_chosen() {
     assert_eq!(desk(&world).ended.len(), 1);
     assert!(desk(&world).ended.values().all(|(_, has_expired)| *has_expired));
     assert!(world.now().since(now) < 700 * MS);
-    assert!(matches!(world.events(0)[..], [(_, Event::ContactLost { .. })]), "the client knows it without a reply");
-    world.heal();
+    assert!(
+        matches!(world.client_mut(0).take_events()[..], [(_, Event::ContactLost { .. })]),
+        "the client knows it without a reply"
+    );
+    world.network_mut().heal();
     world.run_for(1000 * MS);
-    assert!(matches!(world.events(0)[..], [(_, Event::SessionEnded)]));
+    assert!(matches!(world.client_mut(0).take_events()[..], [(_, Event::SessionEnded)]));
     // A client that ends its session is gone at once.
-    world.close(1);
+    world.client_mut(1).close();
     world.run_for(30 * MS);
     assert_eq!(desk(&world).ended.values().filter(|(_, has_expired)| !has_expired).count(), 1);
-    assert!(matches!(world.events(1)[..], [(_, Event::SessionEnded)]));
+    assert!(matches!(world.client_mut(1).take_events()[..], [(_, Event::SessionEnded)]));
 }
 
 #[test]
@@ -187,7 +194,7 @@ fn the_time_of_day_is_that_of_most_clocks() {
     let (agreed, right) = time_of_day(&mut world);
     assert!(agreed.since(right).max(right.since(agreed)) < 200 * MS, "{agreed:?} instead of {right:?}");
     // Another leader whose clock is right goes on.
-    world.kill(leader);
+    world.node_mut(leader).kill();
     world.elect();
     let (agreed, right) = time_of_day(&mut world);
     assert!(agreed.since(right).max(right.since(agreed)) < 200 * MS, "{agreed:?} instead of {right:?}");
@@ -212,10 +219,10 @@ fn the_time_of_day_is_right_after_a_long_time_without_a_leader() {
     let mut world = office(12, |_| ());
     let leader = world.elect();
     time_of_day(&mut world);
-    let votes = world.lose_when(|flight| flight.what.contains("vote"));
-    world.kill(leader);
+    let votes = world.network_mut().lose_when(|flight| flight.what.contains("vote"));
+    world.node_mut(leader).kill();
     world.run_for(4000 * MS);
-    world.remove_rule(votes);
+    world.network_mut().remove_rule(votes);
     let (agreed, right) = time_of_day(&mut world);
     assert!(agreed.since(right).max(right.since(agreed)) < 200 * MS, "{agreed:?} instead of {right:?}");
 }
@@ -228,17 +235,17 @@ fn the_time_of_a_replaced_entry_ends_no_lease() {
     world.run_for(5000 * MS);
     // Only the leader stores an entry with the late time. The others restart from the early one.
     let others = (1..=3).filter(|id| *id != old);
-    others.clone().for_each(|id| world.kill(id));
+    others.clone().for_each(|id| world.node_mut(id).kill());
     submit(&mut world, 0, &Request::Time);
     world.run_for(10 * MS);
-    world.kill(old);
-    others.for_each(|id| world.start(id));
+    world.node_mut(old).kill();
+    others.for_each(|id| world.node_mut(id).start());
     assert_eq!(call(&mut world, 1, &Request::Acquire(3000 * MS)), DeskReply::Acquired(true));
-    world.start(old);
+    world.node_mut(old).start();
     world.run_for(200 * MS);
     let leader = world.elect();
-    world.lose_when(move |flight| flight.what == "vote" && flight.from != Party::Node(old));
-    world.kill(leader);
+    world.network_mut().lose_when(move |flight| flight.what == "vote" && flight.from != Party::Node(old));
+    world.node_mut(leader).kill();
     assert_eq!(world.elect(), old);
     assert_eq!(call(&mut world, 1, &Request::Acquire(3000 * MS)), DeskReply::Acquired(false));
 }
@@ -247,17 +254,17 @@ fn the_time_of_a_replaced_entry_ends_no_lease() {
 fn disturb(world: &mut Office, rng: &mut SmallRng) {
     let id = rng.random_range(1..=3);
     match rng.random_range(0..60) {
-        0 => world.kill(id),
+        0 => world.node_mut(id).kill(),
         1 => {
             if let Some(leader) = world.leader() {
-                world.kill(leader);
+                world.node_mut(leader).kill();
             }
         }
-        2..12 if world.node(id).is_none() => world.start(id),
-        12 => world.isolate(id, &[]),
-        13 => _ = world.take_snapshot(id),
-        14 => _ = world.resign(id),
-        15..19 => world.heal(),
+        2..12 if world.node(id).is_none() => world.node_mut(id).start(),
+        12 => world.network_mut().isolate(id, &[]),
+        13 => _ = world.node_mut(id).take_snapshot(),
+        14 => _ = world.node_mut(id).resign(),
+        15..19 => world.network_mut().heal(),
         _ => {}
     }
 }
@@ -278,10 +285,10 @@ fn random(seed: u64, mut each: impl FnMut(&mut Office, &mut SmallRng)) -> Office
         disturb(&mut world, &mut rng);
         world.run_for(Duration::from_micros(rng.random_range(10..5000)));
     }
-    world.heal();
-    world.set_network(NetworkConfig::default());
+    world.network_mut().heal();
+    world.network_mut().set_config(NetworkConfig::default());
     for id in (1..=3).filter(|id| world.node(*id).is_none()).collect::<Vec<_>>() {
-        world.start(id);
+        world.node_mut(id).start();
     }
     world.run_for(8 * SECOND);
     world
@@ -300,11 +307,11 @@ fn messages_are_taken_once_and_in_order_and_timers_are_never_early_or_lost() {
                 1..4 => Request::Tell(number),
                 _ => return,
             };
-            _ = world.try_submit(client, Kind::Write, encode(&request));
+            _ = world.client_mut(client).try_submit(Kind::Write, encode(&request));
         });
         for client in 0..3 {
             // Opens a session if the last one has ended.
-            world.completions(client);
+            world.client_mut(client).take_completions();
             call(&mut world, client, &Request::Time);
         }
         world.run_for(500 * MS);
@@ -314,7 +321,7 @@ fn messages_are_taken_once_and_in_order_and_timers_are_never_early_or_lost() {
         for client in 0..3 {
             // The messages that the client has taken, by session.
             let mut taken = vec![Vec::new()];
-            for (_, event) in world.events(client) {
+            for (_, event) in world.client_mut(client).take_events() {
                 match event {
                     Event::Message { number, body } => {
                         let session: &mut Vec<Note> = taken.last_mut().expect("there is a session");
@@ -347,7 +354,7 @@ fn a_lease_never_has_two_holders_as_the_clients_see_it() {
         random(seed, |world, rng| {
             for client in 0..3 {
                 let local = world.local_now(Party::Client(client));
-                for (_, completion) in world.completions(client) {
+                for (_, completion) in world.client_mut(client).take_completions() {
                     let is_asked = asked[client].take_if(|(ticket, _)| *ticket == completion.ticket);
                     if let (Some((_, at)), Outcome::Ok(reply)) = (is_asked, &completion.outcome)
                         && decode(reply) == Ok(DeskReply::Acquired(true))
@@ -358,7 +365,8 @@ fn a_lease_never_has_two_holders_as_the_clients_see_it() {
                 }
                 if asked[client].is_none() && until[client] <= local && rng.random_bool(0.3) {
                     let request = encode(&Request::Acquire(LEASE_TIME));
-                    asked[client] = world.try_submit(client, Kind::Write, request).ok().map(|ticket| (ticket, local));
+                    asked[client] =
+                        world.client_mut(client).try_submit(Kind::Write, request).ok().map(|ticket| (ticket, local));
                 }
             }
             let holders = (0..3).filter(|client| until[*client] > world.local_now(Party::Client(*client))).count();

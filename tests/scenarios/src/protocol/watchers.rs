@@ -76,12 +76,12 @@ impl Watch {
         let mut world = World::new(config, Typed::<Feed>::default);
         world.elect();
         for (client, request) in [(WATCHER, Request::Watch), (WRITER, Request::Publish(0, 0))] {
-            world.submit(client, Kind::Write, encode(&request));
-            assert!(world.run_until(1000 * MS, |world| world.has_completions_of(client)));
+            world.client_mut(client).submit(Kind::Write, encode(&request));
+            assert!(world.run_until(1000 * MS, |world| world.clients().has_completions_of(client)));
         }
         let event_bytes = Rc::new(Cell::new(0));
         let bytes = Rc::clone(&event_bytes);
-        world.lose_when(move |flight| {
+        world.network_mut().lose_when(move |flight| {
             bytes.set(bytes.get() + if flight.what == "event" { flight.packet.len() } else { 0 });
             false
         });
@@ -91,7 +91,7 @@ impl Watch {
     /// Loses this share of the datagrams from and to the watcher.
     fn lose(&mut self, share: f64) -> u64 {
         let mut rng = SmallRng::seed_from_u64(1);
-        self.world.lose_when(move |flight| {
+        self.world.network_mut().lose_when(move |flight| {
             [flight.from, flight.to].contains(&Party::Client(WATCHER)) && rng.random_bool(share)
         })
     }
@@ -99,10 +99,10 @@ impl Watch {
     /// Publishes `count` messages of `len` bytes in each of `millis` milliseconds.
     fn publish(&mut self, millis: u32, count: u64, len: usize) {
         for _ in 0..millis {
-            self.world.submit(WRITER, Kind::Write, encode(&Request::Publish(count, len)));
+            self.world.client_mut(WRITER).submit(Kind::Write, encode(&Request::Publish(count, len)));
             self.published.extend((0..count).map(|_| self.world.now()));
             self.world.run_for(MS);
-            self.world.completions(WRITER);
+            self.world.client_mut(WRITER).take_completions();
         }
     }
 
@@ -114,7 +114,7 @@ impl Watch {
         while next <= self.published.len() as u64 || self.unacknowledged() > 0 {
             assert!(self.world.now() < end, "the watcher waits for message {next} of {}", self.published.len());
             self.world.run_for(10 * MS);
-            for (at, event) in self.world.events(WATCHER) {
+            for (at, event) in self.world.client_mut(WATCHER).take_events() {
                 match event {
                     Event::Message { number, body } => {
                         assert_eq!((number, &body[..8]), (next, &next.to_be_bytes()[..]));
@@ -175,7 +175,7 @@ fn lost_messages_are_repaired_as_fast_as_they_flow() {
 #[test]
 fn a_distant_watcher_misses_nothing() {
     let mut watch = Watch::new(6, |_| ());
-    watch.world.set_distance(Party::Client(WATCHER), 30 * MS);
+    watch.world.network_mut().set_distance(Party::Client(WATCHER), 30 * MS);
     watch.lose(0.05);
     watch.publish(800, 30, 20);
     // A message waits for the repair of all earlier ones, and a few of those are lost three times.
@@ -192,7 +192,7 @@ fn a_watcher_misses_nothing_when_a_node_dies() {
         watch.lose(0.05);
         watch.publish(100, 30, 20);
         let leader = watch.world.elect();
-        watch.world.kill(if kills_leader { leader } else { leader % 3 + 1 });
+        watch.world.node_mut(if kills_leader { leader } else { leader % 3 + 1 }).kill();
         watch.publish(200, 30, 20);
         let (_, longest) = watch.finish_complete();
         assert!(longest < 250 * MS, "{longest:?}");
@@ -203,7 +203,7 @@ fn a_watcher_misses_nothing_when_a_node_dies() {
 fn a_deaf_leader_gets_sacks_from_its_followers() {
     let mut watch = Watch::new(8, |_| ());
     let leader = watch.world.elect();
-    watch.world.block(Party::Client(WATCHER), Party::Node(leader));
+    watch.world.network_mut().block(Party::Client(WATCHER), Party::Node(leader));
     watch.lose(0.05);
     watch.publish(100, 3, 20);
     watch.finish_complete();
@@ -215,7 +215,7 @@ fn a_deaf_leader_gets_sacks_from_its_followers() {
 fn sacks_and_updates_do_not_hide_a_deaf_leader() {
     let mut watch = Watch::new(13, |_| ());
     let leader = watch.world.elect();
-    watch.world.block(Party::Client(WRITER), Party::Node(leader));
+    watch.world.network_mut().block(Party::Client(WRITER), Party::Node(leader));
     watch.lose(0.2);
     for _ in 0..110 {
         watch.publish(1, 10, 20);
@@ -247,7 +247,7 @@ fn a_backlog_fills_a_narrow_link_and_does_not_overflow_it() {
         watch.publish(50, (LONG / len) as u64, len);
         // The messages fill the link, which slows the writer down. Its last ones would be no backlog.
         assert!(watch.world.run_until(100 * MS, |world| world.client(WRITER).outstanding() == 0));
-        watch.world.remove_rule(outage);
+        watch.world.network_mut().remove_rule(outage);
         watch.event_bytes.set(0);
         // The link needs 260 ms for the backlog.
         let (_, longest) = watch.finish_complete();
@@ -266,7 +266,7 @@ fn a_silent_watcher_gets_small_probes_and_not_its_backlog() {
     watch.world.run_for(4000 * MS);
     let bytes = watch.event_bytes.get();
     assert!((1..1000).contains(&bytes), "{bytes} bytes in 4 s");
-    watch.world.remove_rule(outage);
+    watch.world.network_mut().remove_rule(outage);
     watch.finish_complete();
 }
 
@@ -274,10 +274,10 @@ fn a_silent_watcher_gets_small_probes_and_not_its_backlog() {
 fn a_watcher_that_takes_nothing_gets_what_it_has_room_for_and_learns_what_it_has_missed() {
     let [held, kept] = [INBOX_BYTES, MESSAGE_BYTES_MAX].map(|bytes| bytes / (LONG + MESSAGE_COST));
     let mut watch = Watch::new(12, |_| ());
-    watch.world.ignore_events(WATCHER, true);
+    watch.world.client_mut(WATCHER).ignore_events(true);
     watch.publish(130, 10, LONG);
     watch.world.run_for(200 * MS);
     assert_eq!((watch.count(|applier| applier.messages_retransmitted), watch.unacknowledged()), (0, 3 * kept));
-    watch.world.ignore_events(WATCHER, false);
+    watch.world.client_mut(WATCHER).ignore_events(false);
     assert_eq!(watch.finish().len(), held + kept);
 }

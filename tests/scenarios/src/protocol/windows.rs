@@ -79,7 +79,7 @@ fn load(
     while s.now().since(begun) < millis * MS && !is_done(s) {
         s.client(0).begin_many(count, (Kind::Write, body(len)));
         s.run_for(MS);
-        for (at, completion) in s.completions(0) {
+        for (at, completion) in s.client_mut(0).take_completions() {
             assert!(matches!(completion.outcome, Outcome::Ok(_)), "{completion:?}");
             latencies.push(at.since(completion.submitted));
         }
@@ -89,18 +89,18 @@ fn load(
 
 /// Stops a node, lets it miss `count` writes of `len` bytes, and starts it again `one_way` away.
 fn miss(s: &mut Scenario, id: u16, count: usize, len: usize, one_way: Duration) {
-    s.kill(id);
+    s.node_mut(id).kill();
     write(s, count, len);
     s.run_for(60 * MS);
-    s.set_distance(Party::Node(id), one_way);
-    s.start(id);
+    s.network_mut().set_distance(Party::Node(id), one_way);
+    s.node_mut(id).start();
 }
 
 /// Does as [`miss`], but a snapshot removes the missed entries from the journal of the `leader`.
 fn miss_a_snapshot(s: &mut Scenario, leader: u16, id: u16, count: usize, one_way: Duration) {
-    s.kill(id);
+    s.node_mut(id).kill();
     write(s, count, 0);
-    assert!(s.take_snapshot(leader));
+    assert!(s.node_mut(leader).take_snapshot());
     miss(s, id, 0, 0, one_way);
 }
 
@@ -146,7 +146,11 @@ fn a_distant_node_catches_up_although_datagrams_are_lost() {
 fn gaps_in_entries_from_the_journal_cost_only_the_lost_appends() {
     let (mut s, [leader, _, far]) = cluster(0, |config| config.node.limits.retention.entries_max = 50);
     miss(&mut s, far, 1300, 1000, 30 * MS);
-    s.set_network(NetworkConfig { bandwidth: Some(20_000_000), in_order: true, ..NetworkConfig::default() });
+    s.network_mut().set_config(NetworkConfig {
+        bandwidth: Some(20_000_000),
+        in_order: true,
+        ..NetworkConfig::default()
+    });
     lose_some(&mut s, far);
     let (before, goal) = (s.counters(leader).appends_unicast, s.last(leader));
     let (took, _) = load(&mut s, (0, 0), 2000, |s| s.last(far) >= goal);
@@ -158,7 +162,11 @@ fn gaps_in_entries_from_the_journal_cost_only_the_lost_appends() {
 /// Narrows all links to 20 Mbit/s, and runs light load until the node `id` has all entries so far.
 /// It needs about 2 MB for that. Checks that it uses the link, and that clients hardly wait.
 fn share_a_narrow_link(s: &mut Scenario, leader: u16, id: u16) {
-    s.set_network(NetworkConfig { bandwidth: Some(20_000_000), in_order: true, ..NetworkConfig::default() });
+    s.network_mut().set_config(NetworkConfig {
+        bandwidth: Some(20_000_000),
+        in_order: true,
+        ..NetworkConfig::default()
+    });
     let (goal, term) = (s.last(leader), s.term(leader));
     let (took, mut latencies) = load(s, (1, 20), 1600, |s| s.last(id) >= goal);
     latencies.sort_unstable();
@@ -185,9 +193,9 @@ fn a_node_behind_a_full_link_slows_no_client_and_catches_up_when_the_load_falls(
     let heavy = [setup.flow(Pace::Rate(1000.0))];
     let leader = experiment.world().leader().expect("an experiment begins with a leader");
     let away = leader % 3 + 1;
-    experiment.world_mut().kill(away);
+    experiment.world_mut().node_mut(away).kill();
     experiment.offer(&heavy, 3000 * MS);
-    experiment.world_mut().start(away);
+    experiment.world_mut().node_mut(away).start();
 
     let behind = |experiment: &Experiment| last(experiment.world(), leader) - last(experiment.world(), away);
     for _ in 0..5 {
@@ -209,7 +217,12 @@ fn long_bodies_pass_a_queue_that_is_shorter_than_one_of_them() {
         let (mut s, [leader, _, away]) = cluster(0, |config| config.node.mode = mode);
         miss(&mut s, away, 20, 50_000, Duration::ZERO);
         let bandwidth = Some(mbit * 1_000_000);
-        s.set_network(NetworkConfig { bandwidth, queue_max: 30_000, in_order: true, ..NetworkConfig::default() });
+        s.network_mut().set_config(NetworkConfig {
+            bandwidth,
+            queue_max: 30_000,
+            in_order: true,
+            ..NetworkConfig::default()
+        });
         let (goal, term) = (s.last(leader), s.term(leader));
         let (took, _) = load(&mut s, (0, 0), 5000, |s| s.last(away) >= goal);
         println!("{mode:?}, {mbit} Mbit/s: {took:?} for 8 Mbit");
@@ -284,7 +297,7 @@ fn a_snapshot_fills_a_long_path() {
 #[test]
 fn a_distant_node_fetches_bodies_as_fast_as_they_are_written() {
     let (mut s, [leader, near, far]) = cluster(0, |_| {});
-    s.set_distance(Party::Node(far), 30 * MS);
+    s.network_mut().set_distance(Party::Node(far), 30 * MS);
     s.lose("request").to(far);
     load(&mut s, (2, 500), 600, |_| false);
     let sent = |s: &Scenario| s.counters(leader).bodies_sent + s.counters(near).bodies_sent;
@@ -301,7 +314,7 @@ fn a_distant_node_fetches_bodies_as_fast_as_they_are_written() {
 #[test]
 fn a_node_that_has_given_up_many_bodies_fetches_them_together() {
     let (mut s, [leader, _, far]) = cluster(0, |_| {});
-    s.set_distance(Party::Node(far), 5 * MS);
+    s.network_mut().set_distance(Party::Node(far), 5 * MS);
     s.lose("request").to(far);
     let lost = s.lose("bodies").to(far);
     load(&mut s, (1, 500), 300, |_| false);
@@ -324,9 +337,9 @@ fn a_distant_majority_or_slow_disks_do_not_limit_the_rate_of_writes() {
             config.disk.latency = if has_slow_disks { 15 * MS } else { config.disk.latency };
         });
         if !has_slow_disks {
-            s.set_distance(Party::Node(far), 15 * MS);
+            s.network_mut().set_distance(Party::Node(far), 15 * MS);
             load(&mut s, (1, 20), 100, |_| false);
-            s.kill(near);
+            s.node_mut(near).kill();
         }
         load(&mut s, (6, 20), 350, |_| false);
         let (_, latencies) = load(&mut s, (6, 20), 50, |_| false);
@@ -359,7 +372,7 @@ fn the_queues_of_slow_nodes_stay_short() {
 #[test]
 fn an_overtaken_piece_of_a_long_body_is_fetched_again_at_once() {
     let (mut s, [leader, _, far]) = cluster(0, |_| {});
-    s.set_distance(Party::Node(far), 9 * MS);
+    s.network_mut().set_distance(Party::Node(far), 9 * MS);
     s.lose("request").to(far);
     // The follower measures its paths.
     for _ in 0..5 {

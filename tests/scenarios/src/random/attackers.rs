@@ -62,10 +62,14 @@ pub(super) fn recorded_replies(site: &mut Site) {
     rids.dedup();
     let (replies, leader) = (replies.take(), request_address(s.first_leader()));
     for (rid, reply) in rids.iter().flat_map(|rid| replies.iter().map(move |reply| (rid, reply))) {
-        s.send_raw(leader, client_address(CALLER), [&reply[..RID.start], rid, &reply[RID.end..]].concat().into());
+        s.network_mut().send_raw(
+            leader,
+            client_address(CALLER),
+            [&reply[..RID.start], rid, &reply[RID.end..]].concat().into(),
+        );
     }
     s.run_for(MS);
-    assert!(!s.has_completions_of(CALLER), "a recorded packet ends an operation");
+    assert!(!s.clients().has_completions_of(CALLER), "a recorded packet ends an operation");
     assert!(World::client(s, CALLER).session_until() <= lease, "a recorded packet extends a lease");
 }
 

@@ -68,7 +68,7 @@ pub(super) fn own_fates(site: &mut Site) {
     let writes = submit_turn(s, &mut next, give_up * 2 / 5);
     for &ticket in writes.keys() {
         if s.chance(0.15) {
-            s.cancel(LOADER, ticket);
+            s.client_mut(LOADER).cancel(ticket);
         }
     }
     s.run_for(outage);
@@ -92,10 +92,10 @@ fn submit_turn(s: &mut Scenario, next: &mut u64, waited_max: Duration) -> BTreeM
     let mut writes = BTreeMap::new();
     for register in registers {
         let waited = if s.chance(0.3) { s.between(Duration::ZERO..=waited_max) } else { Duration::ZERO };
-        let ticket = s.hand_in(LOADER, waited, Kind::Write, Add(register, 1).encode());
+        let ticket = s.client_mut(LOADER).hand_in(waited, Kind::Write, Add(register, 1).encode());
         writes.insert(ticket.expect("the client has no other operations"), register);
     }
-    s.drive_client(LOADER);
+    s.client_mut(LOADER).drive();
     writes
 }
 
@@ -103,7 +103,7 @@ fn submit_turn(s: &mut Scenario, next: &mut u64, waited_max: Duration) -> BTreeM
 fn outcomes(s: &mut Scenario, writes: BTreeMap<Ticket, u64>) -> Vec<(u64, Outcome)> {
     let give_up = s.config().client.give_up;
     s.within(give_up + MS, "a burst has ended", |world| world.client(LOADER).outstanding() == 0);
-    s.completions(LOADER).into_iter().map(|(_, end)| (writes[&end.ticket], end.outcome)).collect()
+    s.client_mut(LOADER).take_completions().into_iter().map(|(_, end)| (writes[&end.ticket], end.outcome)).collect()
 }
 
 fn is_first_effect(outcome: &Outcome) -> bool {

@@ -29,7 +29,7 @@ pub(super) fn leader_exits(site: &mut Site) {
         s.within(3 * TICK, "the leader sends a heartbeat", |_| late.hits() > 0);
     }
     println!("the leader exits, and a hop takes {hop:?}");
-    s.kill(leader);
+    s.node_mut(leader).kill();
     s.stop(&late);
     s.run_for(MS / 2);
     s.release(&late);
@@ -48,7 +48,7 @@ pub(super) fn leader_falls_silent(site: &mut Site) {
     let (leader, count) = (s.first_leader(), s.rng().random_range(16..=32));
     s.run_for(2 * MS);
     println!("the leader is cut off from {count} operations; clients retransmit: {retransmits}");
-    s.isolate(leader, &[]);
+    s.network_mut().isolate(leader, &[]);
     burst(s, count);
     s.within(12 * TICK, "another node leads", |world| is_replaced(world, leader));
     answers_within(s, if retransmits { SECOND } else { 14 * TICK });
@@ -66,7 +66,7 @@ pub(super) fn deaf_leaders(site: &mut Site) {
     let first = s.first_leader();
     println!("each leader is deaf, with windows of {window:?}");
     let mut leader = Party::Node(first);
-    s.lose_when(move |flight| {
+    s.network_mut().lose_when(move |flight| {
         leader = if flight.what == "heartbeat" { flight.from } else { leader };
         flight.from == Party::Client(LOADER) && flight.to == leader
     });

@@ -47,7 +47,7 @@ pub(super) fn load_until(s: &mut Scenario, every: Duration, limit: Duration, is_
 pub(super) fn answers_within(s: &mut Scenario, limit: Duration) {
     s.within(limit, "the load is answered", |world| world.client(LOADER).outstanding() == 0);
     let (now, local) = (s.now(), s.local_now(Party::Client(LOADER)));
-    for (at, completion) in s.completions(LOADER) {
+    for (at, completion) in s.client_mut(LOADER).take_completions() {
         let (took, outcome) = (local.since(completion.submitted).saturating_sub(now.since(at)), completion.outcome);
         let is_in_time = matches!(outcome, Outcome::Ok(_)) && took <= limit;
         assert!(is_in_time, "an operation ends as {outcome:?} after {took:?}, but may take {limit:?}");

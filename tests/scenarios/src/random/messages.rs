@@ -32,7 +32,7 @@ fn takes_all(s: &mut Scenario, count: usize, limit: Duration) {
     while taken < count as u64 {
         assert!(s.now() < end, "{taken} messages arrive within {limit:?}");
         s.run_for(TICK);
-        for (_, event) in s.events(CALLER) {
+        for (_, event) in s.client_mut(CALLER).take_events() {
             taken += 1;
             let is_next = matches!(event, Event::Message { number, .. } if number == taken);
             assert!(is_next, "the watcher takes {event:?} in place of message {taken}");
@@ -73,7 +73,7 @@ pub(super) fn absent_watcher(site: &mut Site) {
     let probes = bytes.replace(0);
     assert!(probes <= 1_000, "the silent watcher is sent {probes} B");
     let narrow = NetworkConfig { bandwidth: Some(50_000_000), queue_max: 128 << 10, ..s.config().network };
-    s.set_network(narrow);
+    s.network_mut().set_config(narrow);
     s.stop(&outage);
     takes_all(s, count, 3 * SECOND);
     let backlog = count * (len + MESSAGE_COST);
@@ -89,9 +89,9 @@ pub(super) fn long_reply(site: &mut Site) {
     let (len, bits) = (s.rng().random_range(400_000..600_000_u64), 20_000_000);
     println!("a reply has {len} B");
     let narrow = NetworkConfig { bandwidth: Some(bits), ..s.config().network };
-    s.set_network(narrow);
+    s.network_mut().set_config(narrow);
     s.client(CALLER).begin(Get(len << 32));
-    load_until(s, 2 * TICK, 2 * SECOND, |world| world.has_completions_of(CALLER));
+    load_until(s, 2 * TICK, 2 * SECOND, |world| world.clients().has_completions_of(CALLER));
     s.client(CALLER).answer_within(MS);
     let unasked = Duration::from_micros(u64::from(UNASKED_PACKETS) * 1_500 * 8 * 1_000_000 / bits);
     tolerates(s, 5 * unasked);

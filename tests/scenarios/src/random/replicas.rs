@@ -31,7 +31,7 @@ fn start(site: &mut Site, sizes: &[u16], is_durable: bool) -> Scenario {
     config.node.limits.snapshots.retry_after = 100 * MS;
     let mut s = site.launch(config, has_hash);
     println!("the service has a state hash: {has_hash}");
-    s.all().into_iter().for_each(|id| s.exempt_state(id));
+    s.all().into_iter().for_each(|id| s.node_mut(id).exempt_state());
     open(&mut s);
     s
 }
@@ -78,7 +78,7 @@ fn stop(s: &mut Scenario) -> Vec<LogIndex> {
     while !s.running().is_empty() {
         assert!(s.now() < end, "nodes {:?} keep running", s.running());
         s.run_for(100 * MS);
-        s.running().into_iter().for_each(|id| _ = s.take_snapshot(id));
+        s.running().into_iter().for_each(|id| _ = s.node_mut(id).take_snapshot());
         assert!(replies.hits() == 0, "a node replies from a state that it has not verified");
     }
     let named = |id| match s.host(id).stopped() {
@@ -99,7 +99,7 @@ pub(super) fn changed_program(site: &mut Site) {
         if s.chance(0.9) {
             // An idle follower learns of the last commit by a heartbeat.
             s.run_for(10 * TICK);
-            s.take_snapshot(id);
+            s.node_mut(id).take_snapshot();
             s.run_for(4 * TICK);
         }
         value = s.client(CALLER).value(Add(FRAGILE, 1));
@@ -145,7 +145,7 @@ pub(super) fn changed_program(site: &mut Site) {
 /// that no node may stop meanwhile. Then the operator decides for the majority, or goes back.
 fn hold(s: &mut Scenario, held: u16, sound: u16) {
     println!("n{sound} takes over while the repair of n{held} is held");
-    _ = s.request_transfer(Some(sound));
+    _ = s.cluster_mut().request_transfer(Some(sound));
     load(s, 10 * MS, 2 * SECOND);
     assert!(s.counters(held).states_repaired == 0, "another program has overwritten a state");
     let members = s.node(sound).map(|node| node.members_report());
@@ -155,9 +155,9 @@ fn hold(s: &mut Scenario, held: u16, sound: u16) {
     let stoppable = s.all().into_iter().find(may_stop);
     assert!(stoppable.is_none(), "node {stoppable:?} may stop while a repair is held");
     if s.chance(0.5) {
-        s.accept_state_of_leader(held);
+        s.node_mut(held).accept_state_of_leader();
     } else {
-        s.restart_with(held, 0);
+        s.node_mut(held).restart_with(0);
     }
 }
 
@@ -173,7 +173,7 @@ pub(super) fn diverged_replicas(site: &mut Site) {
     let is_upgraded = is_durable && s.chance(0.4);
     if is_upgraded {
         println!("n{} runs the next version", damaged[0]);
-        s.restart_with(damaged[0], 1);
+        s.node_mut(damaged[0]).restart_with(1);
         agree(s);
     }
     println!("nodes {damaged:?} are damaged");
@@ -186,7 +186,7 @@ pub(super) fn diverged_replicas(site: &mut Site) {
     // The last write removes the wrong reply from the caches.
     [1, FRAGILE, 1].into_iter().for_each(|register| _ = s.client(CALLER).value(Add(register, 0)));
     s.run_for(12 * TICK);
-    s.take_snapshot(damaged[0]);
+    s.node_mut(damaged[0]).take_snapshot();
     s.run_for(4 * TICK);
 
     let (transfers, fetches) = (s.lose("timeout_now"), s.lose("snapshot_fetch"));

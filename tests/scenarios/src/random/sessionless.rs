@@ -30,7 +30,7 @@ const FORGOTTEN_AFTER: Duration = Duration::from_millis(200);
 
 /// Returns the numbers in the replies that have arrived at an address.
 fn answers(s: &mut Scenario, at: Address) -> Vec<Option<u64>> {
-    s.mailbox(at).iter().map(|packet| decode_reply(packet.get(r2p2::wire::HEADER_LEN..)?)).collect()
+    s.network_mut().mailbox(at).iter().map(|packet| decode_reply(packet.get(r2p2::wire::HEADER_LEN..)?)).collect()
 }
 
 /// A client has one counter for all its ports, which wraps, or begins anew after a restart. Each id
@@ -73,28 +73,28 @@ fn send(s: &mut Scenario, from: Address, rid: u16, mut packets: Vec<Bytes>) -> &
     let follower = request_address(s.pick(&s.followers()));
     let (way, wait) = match s.rng().random_range(0..16) {
         _ if !packets.is_empty() => {
-            s.send_raw_to_group(from, first);
+            s.network_mut().send_raw_to_group(from, first);
             s.run_for(MS / 4);
             // A second ACK aborts the C client.
-            let acks = s.mailbox(from);
+            let acks = s.network_mut().mailbox(from);
             assert!(acks == [write_ack(rid)], "the first packet with id {rid} gets {acks:?}");
-            packets.into_iter().for_each(|packet| s.send_raw(from, leader, packet));
+            packets.into_iter().for_each(|packet| s.network_mut().send_raw(from, leader, packet));
             // The followers ask each other for the body in vain, before they ask the leader.
             ("in several packets", 2 * PROMPT)
         }
         0 => {
-            s.send_raw(from, follower, first);
+            s.network_mut().send_raw(from, follower, first);
             ("to a follower", FORGOTTEN_AFTER)
         }
         1 => {
-            s.send_raw(from, leader, first.clone());
+            s.network_mut().send_raw(from, leader, first.clone());
             let delay = s.between(MS..=4 * TICK);
             s.run_for(delay);
-            s.send_raw(from, follower, first);
+            s.network_mut().send_raw(from, follower, first);
             ("to the leader and later to a follower", FORGOTTEN_AFTER)
         }
         _ => {
-            s.send_raw_to_group(from, first);
+            s.network_mut().send_raw_to_group(from, first);
             ("to the group", PROMPT)
         }
     };
@@ -113,16 +113,25 @@ pub(super) fn full_gateway(site: &mut Site) {
     println!("a request is tried {refusals} times while all {credits} credits are in use");
     let feedback = s.hold("feedback");
     for other in 0..credits as u16 {
-        s.send_raw(port(1), gateway_address(), packets(Policy::Replicated, other, Get(COUNTER), 0).remove(0));
+        s.network_mut().send_raw(
+            port(1),
+            gateway_address(),
+            packets(Policy::Replicated, other, Get(COUNTER), 0).remove(0),
+        );
     }
     for attempt in 0..=refusals {
         if attempt == refusals {
             s.release(&feedback);
         }
         s.run_for(TICK);
-        s.send_raw(port(0), gateway_address(), packets(Policy::Replicated, rid, Get(COUNTER), LONG).remove(0));
+        s.network_mut().send_raw(
+            port(0),
+            gateway_address(),
+            packets(Policy::Replicated, rid, Get(COUNTER), LONG).remove(0),
+        );
         s.run_for(MS);
-        let (got, expected) = (s.mailbox(port(0)), if attempt < refusals { write_drop(rid) } else { write_ack(rid) });
+        let (got, expected) =
+            (s.network_mut().mailbox(port(0)), if attempt < refusals { write_drop(rid) } else { write_ack(rid) });
         assert!(got == [expected], "attempt {attempt} gets {got:?}");
     }
 }

@@ -59,10 +59,10 @@ pub(super) fn living_client(site: &mut Site) {
         PausedServices => s.all().into_iter().for_each(|id| s.host_mut(id).settings_mut().service_delay = time),
     }
     s.run_for(time);
-    s.heal();
+    s.network_mut().heal();
     s.all().into_iter().for_each(|id| s.host_mut(id).settings_mut().service_delay = Duration::ZERO);
     s.run_for(expiry);
-    let opened: u64 = s.clients().map(|client| client.core().counters().sessions_opened).sum();
+    let opened: u64 = s.clients().iter().map(|client| client.core().counters().sessions_opened).sum();
     assert!(expired(s) == 0 && opened == 2, "two clients open {opened} sessions, and {} expire", expired(s));
     s.assert_elections_at_most(0);
 }
@@ -84,7 +84,8 @@ pub(super) fn dead_client(site: &mut Site) {
     assert!(expired(s) == 0, "the session expires while its client relies on it");
     s.within(expiry, "the session expires", |world| expired(world) > 0);
     s.run_for(expiry / 2);
-    let is_told = s.events(CALLER).iter().any(|(_, event)| matches!(event, Event::ContactLost { .. }));
+    let is_told =
+        s.client_mut(CALLER).take_events().iter().any(|(_, event)| matches!(event, Event::ContactLost { .. }));
     assert!(is_told, "the application does not learn that the nodes are silent");
 }
 
@@ -151,7 +152,7 @@ pub(super) fn quiet_restart(site: &mut Site) {
     let (all, bit) = (s.all(), s.rng().random());
     let id = s.pick(&all);
     s.within(SECOND, "a node has executed an entry", |world| world.node(id).is_some_and(|node| node.applied() > 0));
-    s.take_snapshot(id);
+    s.node_mut(id).take_snapshot();
     s.within(SECOND, "a snapshot is taken", |world| world.node(id).is_some_and(|node| node.snapshots().count() > 0));
     s.host_mut(id).volume_mut().damage_snapshot(bit);
     println!("a bit flips in the snapshot of n{id}");

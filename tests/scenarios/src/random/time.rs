@@ -34,12 +34,12 @@ pub(super) fn timer(site: &mut Site) {
         let down = s.between(Duration::ZERO..=60 * SECOND);
         s.restart_all(down);
     } else {
-        s.kill(leader);
+        s.node_mut(leader).kill();
     }
     s.elect();
     let latest = after + s.now().since(lost) + if restarts { SECOND } else { Duration::ZERO } + 100 * MS;
     loop {
-        if let Some((at, _)) = s.events(CALLER).first() {
+        if let Some((at, _)) = s.client_mut(CALLER).take_events().first() {
             assert!(at.since(set) >= after, "the timer fires after {:?}", at.since(set));
             return;
         }
@@ -162,9 +162,9 @@ pub(super) fn wrong_dates(site: &mut Site) {
             for &id in some(s) {
                 let before = dates.clocks;
                 println!("n{id} restarts");
-                s.kill(id);
+                s.node_mut(id).kill();
                 s.run_for(TICK);
-                s.start(id);
+                s.node_mut(id).start();
                 dates.trust(id);
                 s.elect();
                 dates.check(s, before);
@@ -173,7 +173,7 @@ pub(super) fn wrong_dates(site: &mut Site) {
     }
     println!("an operator confirms the clocks");
     for id in s.all() {
-        s.accept_time(id);
+        s.node_mut(id).accept_time();
         dates.trust(id);
     }
     s.run_for(HEARD_WITHIN);

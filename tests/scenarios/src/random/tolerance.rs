@@ -40,10 +40,10 @@ pub(super) fn stalls(site: &mut Site) {
 
 fn stall(s: &mut Scenario, nodes: &[u16], time: Duration) {
     println!("nodes {nodes:?} stall for {time:?}");
-    nodes.iter().for_each(|id| s.pause(*id));
+    nodes.iter().for_each(|id| s.node_mut(*id).pause());
     load(s, BUSY, time.min(3 * TICK));
     s.run_for(time.saturating_sub(3 * TICK));
-    nodes.iter().for_each(|id| s.resume(*id));
+    nodes.iter().for_each(|id| s.node_mut(*id).resume());
     load(s, BUSY, 3 * TICK);
     tolerates(s, time + RETRANSMITTED_WITHIN);
     // The next stall begins right behind a packet of the leader.
@@ -87,7 +87,7 @@ pub(super) fn torn_requests(site: &mut Site) {
     s.lose("request").to(leader).every(4);
     s.lose("ack");
     for _ in 0..50 {
-        s.submit(LOADER, Kind::Write, body.clone());
+        s.client_mut(LOADER).submit(Kind::Write, body.clone());
         s.run_for(2 * TICK);
     }
     s.run_for(window);
@@ -134,7 +134,7 @@ pub(super) fn lost_aggregator(site: &mut Site) {
     };
     if s.chance(0.5) {
         println!("the aggregator dies");
-        s.kill_aggregator(0);
+        s.aggregator_mut(0).kill();
         return (0..4).for_each(|_| work(s));
     }
     println!("multicast does not reach the aggregator");
@@ -156,7 +156,7 @@ pub(super) fn tunnel(site: &mut Site) {
     let s = &mut site.start_busy(config);
     let (follower, len_max) = (s.pick(&s.followers()), s.rng().random_range(600..1_200));
     println!("the path to n{follower} carries {len_max} B");
-    s.set_packet_limit(1_472);
+    s.cluster_mut().set_packet_limit(1_472);
     s.lose("*").to(follower).which(move |flight| flight.packet.len() > len_max);
     let missed = s.lose("append").to(follower);
     burst(s, 40);
@@ -177,7 +177,7 @@ pub(super) fn distant_follower(site: &mut Site) {
     let s = &mut site.start(config);
     let (follower, distance) = (s.pick(&s.followers()), s.between(40 * MS..=80 * MS));
     println!("n{follower} is {distance:?} away");
-    s.set_distance(Party::Node(follower), distance);
+    s.network_mut().set_distance(Party::Node(follower), distance);
     load(s, 3 * distance, 30 * distance);
     let before = s.total(|counters| counters.appends_retransmitted);
     load(s, 3 * distance, 12 * distance);

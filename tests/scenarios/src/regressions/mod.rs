@@ -31,7 +31,7 @@ fn fetching_continues_after_lost_replies() {
     let mut world = cluster_of(1, 3, |_| {});
     let leader = world.elect();
     let deaf = (1..=3).find(|id| *id != leader).unwrap();
-    world.lose_when(move |flight| {
+    world.network_mut().lose_when(move |flight| {
         flight.to == Party::Node(deaf)
             && (flight.what == "request" || flight.what == "bodies" || flight.what == "fragment")
     });
@@ -42,7 +42,7 @@ fn fetching_continues_after_lost_replies() {
         world.run_for(Duration::from_micros(if round == 0 { 2000 } else { 200 }));
     }
     drain(&mut world, 0, 600);
-    world.heal();
+    world.network_mut().heal();
     converge(&mut world);
 }
 
@@ -64,28 +64,28 @@ fn lost_bodies_do_not_block_the_fetching_of_others() {
         let leader = world.elect();
         // Only the leader receives the requests, and it is cut off before a body could be fetched
         // from it.
-        world.lose_when(move |flight| {
+        world.network_mut().lose_when(move |flight| {
             (flight.what == "request" && flight.to != Party::Node(leader))
                 || (flight.what == "bodies" && flight.from == Party::Node(leader))
         });
         let tickets: Vec<Ticket> = (0..200).map(|_| begin(&mut world, 0, Add(2, 1))).collect();
         world.run_for(2 * MS);
-        world.isolate(leader, &[]);
+        world.network_mut().isolate(leader, &[]);
         for ticket in tickets {
-            world.cancel(0, ticket);
+            world.client_mut(0).cancel(ticket);
         }
         // After 5 s the leader has forgotten the bodies too.
         world.run_for(5 * SECOND);
-        world.heal();
+        world.network_mut().heal();
         world.elect();
         world.run_for(200 * MS);
     }
-    world.completions(0);
+    world.client_mut(0).take_completions();
     // From now on the followers get bodies only by fetching them.
     let leader = world.elect();
-    world.lose_when(move |flight| flight.what == "request" && flight.to != Party::Node(leader));
+    world.network_mut().lose_when(move |flight| flight.what == "request" && flight.to != Party::Node(leader));
     begin(&mut world, 1, Add(1, 1));
-    let done = world.run_until(2 * SECOND, |world| !world.completions(1).is_empty());
+    let done = world.run_until(2 * SECOND, |world| !world.client_mut(1).take_completions().is_empty());
     assert!(done, "the body of the last request is never fetched; {world:?}");
 }
 
@@ -108,15 +108,15 @@ fn followers_with_a_full_unordered_set_accept_bodies_that_the_log_needs() {
             let from = Address::v4(Ipv4Addr::new(10, 9, 0, 1), 1000 + (rid >> 12) as u16);
             let packet = sessionless_request(rid as u16, &Add(1_000 + junk, 1).encode());
             for _ in 0..1 {
-                world.send_raw(from, request_address(id), packet.clone());
+                world.network_mut().send_raw(from, request_address(id), packet.clone());
             }
         }
         if world.client(0).outstanding() == 0 {
             begin(&mut world, 0, Add(1, 1));
         }
         world.run_for(500 * US);
-        done +=
-            world.completions(0).iter().filter(|(_, completion)| matches!(completion.outcome, Outcome::Ok(_))).count();
+        let completions = world.client_mut(0).take_completions();
+        done += completions.iter().filter(|(_, completion)| matches!(completion.outcome, Outcome::Ok(_))).count();
     }
     let full: u64 = world.running().iter().map(|id| counters(&world, *id).requests_refused_full).sum();
     assert!(done > 100, "{done} operations in one second, {full} requests refused for lack of room; {world:?}");
@@ -136,14 +136,14 @@ fn a_request_that_is_too_old_is_ordered_when_it_is_retransmitted() {
     for a in 1..=3 {
         for b in 1..=3 {
             if a != b {
-                world.block(Party::Node(a), Party::Node(b));
+                world.network_mut().block(Party::Node(a), Party::Node(b));
             }
         }
     }
     world.run_for(200 * MS);
     begin(&mut world, 0, Add(1, 1));
     world.run_for(1100 * MS);
-    world.heal();
+    world.network_mut().heal();
     world.elect();
     let healed = world.now();
     drain(&mut world, 0, 1);
@@ -159,10 +159,10 @@ fn an_executed_sessionless_request_is_never_reported_as_not_executed() {
     config.client.sessions = false;
     let mut world: World = World::new(config, Verbose::default);
     world.elect();
-    world.submit(0, Kind::Write, &b"x"[..]);
+    world.client_mut(0).submit(Kind::Write, &b"x"[..]);
     world.run_for(SECOND);
     let executed = world.service::<Verbose>(1).0;
-    let completions = world.completions(0);
+    let completions = world.client_mut(0).take_completions();
     for (_, completion) in completions {
         assert!(
             executed == 0 || !matches!(completion.outcome, Outcome::NotExecuted(_)),
@@ -212,7 +212,7 @@ fn a_sessionless_request_dropped_by_a_full_leader_is_not_executed_later() {
         }
         let mut dropped = Vec::new();
         world.run_until(3 * SECOND, |world| {
-            for (_, completion) in world.completions(0) {
+            for (_, completion) in world.client_mut(0).take_completions() {
                 if matches!(completion.outcome, Outcome::NotExecuted(_)) {
                     dropped.push(completion.ticket);
                 }
@@ -243,13 +243,13 @@ fn a_session_opens_although_its_first_reply_was_lost_and_its_entry_is_gone() {
     });
     world.elect();
     call(&mut world, 0, Add(1, 1));
-    world.lose_when(|flight| flight.what == "response" && flight.to == Party::Client(1));
+    world.network_mut().lose_when(|flight| flight.what == "response" && flight.to == Party::Client(1));
     begin(&mut world, 1, Add(2, 1));
     world.run_for(500 * US);
     for _ in 0..30 {
         call(&mut world, 0, Add(1, 1));
     }
-    world.heal();
+    world.network_mut().heal();
     let healed = world.now();
     drain(&mut world, 1, 1);
     let took = world.now().since(healed);
@@ -267,7 +267,7 @@ fn log_time_never_goes_back_after_compaction_and_elections() {
     world.run_for(100 * MS);
     for _ in 0..2 {
         let leader = world.elect();
-        world.kill(leader);
+        world.node_mut(leader).kill();
         world.elect();
     }
     assert_eq!(call(&mut world, 0, Add(1, 1)), 2);
@@ -288,7 +288,7 @@ fn a_new_leader_does_not_execute_a_late_copy_of_a_sessionless_request() {
     let from = Address::v4(Ipv4Addr::new(10, 9, 0, 1), 1000);
     let packet = sessionless_request(7, &Add(5, 1).encode());
     for id in 1..=3 {
-        world.send_raw(from, request_address(id), packet.clone());
+        world.network_mut().send_raw(from, request_address(id), packet.clone());
     }
     world.run_for(5 * MS);
     assert_eq!(world.service::<Registers>(leader).value(5), 1);
@@ -297,10 +297,10 @@ fn a_new_leader_does_not_execute_a_late_copy_of_a_sessionless_request() {
     }
     // The network delivers a late copy to all nodes.
     for id in 1..=3 {
-        world.send_raw(from, request_address(id), packet.clone());
+        world.network_mut().send_raw(from, request_address(id), packet.clone());
     }
     world.run_for(MS);
-    world.kill(leader);
+    world.node_mut(leader).kill();
     world.elect();
     world.run_for(SECOND);
     let id = world.running()[0];
@@ -359,16 +359,16 @@ fn arbitrary_client_packets_do_not_stop_the_group() {
             let packet = Bytes::from(packet);
             for id in 1..=3 {
                 if rng.random_bool(0.7) {
-                    world.send_raw(from, request_address(id), packet.clone());
+                    world.network_mut().send_raw(from, request_address(id), packet.clone());
                 }
                 if rng.random_bool(0.1) {
-                    world.send_raw(from, peer_address(id), packet.clone());
+                    world.network_mut().send_raw(from, peer_address(id), packet.clone());
                 }
             }
             world.run_for(Duration::from_micros(rng.random_range(1..300)));
             if round == 300 {
                 let leader = world.leader().unwrap();
-                world.kill(leader);
+                world.node_mut(leader).kill();
             }
         }
         world.run_for(4 * SECOND);
@@ -383,7 +383,7 @@ fn a_follower_far_behind_catches_up_from_the_log() {
     let mut world = cluster_of(1, 3, |config| config.network.loss = 0.01);
     let leader = world.elect();
     let lagging = (1..=3).find(|id| *id != leader).unwrap();
-    world.isolate(lagging, &[]);
+    world.network_mut().isolate(lagging, &[]);
     let mut done = 0;
     while done < 20_000 {
         for _ in 0..100 {
@@ -391,7 +391,7 @@ fn a_follower_far_behind_catches_up_from_the_log() {
         }
         done += drain(&mut world, 0, 100).len();
     }
-    world.heal();
+    world.network_mut().heal();
     let healed = world.now();
     converge(&mut world);
     let took = world.now().since(healed);

@@ -173,7 +173,7 @@ impl Upgrade {
     /// Installs another program on a host and restarts the node.
     pub(super) fn install(&mut self, id: u16, version: u32) {
         self.programs.insert(id, version);
-        self.world.restart_with(id, (version - self.first) as usize);
+        self.world.node_mut(id).restart_with((version - self.first) as usize);
     }
 
     /// Runs for the given time. Every client always has an operation in flight.
@@ -193,7 +193,7 @@ impl Upgrade {
                 }
             }
             let next = self.world.now() + MS;
-            while self.world.step(next.min(end)) && !self.world.has_completions() {}
+            while self.world.step(next.min(end)) && !self.world.clients().has_completions() {}
             self.collect_replies();
         }
     }
@@ -207,7 +207,7 @@ impl Upgrade {
             (Op::Add(key, self.number), Request::Add(key as u64, self.number))
         };
         let called = self.history.call(client as u64, self.world.now(), op);
-        let ticket = self.world.submit(client, kind_of(request), request.encode());
+        let ticket = self.world.client_mut(client).submit(kind_of(request), request.encode());
         self.waiting.insert((client, ticket), called);
     }
 
@@ -215,7 +215,7 @@ impl Upgrade {
     #[track_caller]
     fn collect_replies(&mut self) {
         for client in 0..self.clients {
-            for (at, completion) in self.world.completions(client) {
+            for (at, completion) in self.world.client_mut(client).take_completions() {
                 let called = self.waiting.remove(&(client, completion.ticket)).expect("each operation ends once");
                 let Outcome::Ok(reply) = completion.outcome else { panic!("{completion:?}") };
                 self.history.ret(called, at, decode_reply(&reply).expect("the reply is a number"));
@@ -268,7 +268,7 @@ impl Upgrade {
             ids.iter().all(|id| view(id) == view(&ids[0]))
         });
         assert!(together, "{:?}", self.world);
-        assert_eq!(self.world.hosts_stopped(), [0_u16; 0]);
+        assert_eq!(self.world.nodes().stopped(), [0_u16; 0]);
         let versions: Vec<u32> = self.journal.lock().unwrap().values().copied().collect();
         assert!(versions.is_sorted(), "the version changes only once");
         if !self.has_switched {

@@ -121,7 +121,7 @@ impl Cluster {
     /// Executes a write, and checks its reply.
     fn add(&mut self) {
         self.sum += 7;
-        self.world.submit(0, Kind::Write, encode(&7_u64));
+        self.world.client_mut(0).submit(Kind::Write, encode(&7_u64));
         let Outcome::Ok(reply) = drain(&mut self.world, 0, 1).remove(0).outcome else { panic!("{:?}", self.world) };
         assert_eq!(decode(&reply), Ok(self.sum));
     }
@@ -133,7 +133,7 @@ impl Cluster {
 
     /// Repeats a command until a leader accepts it, and lets it take effect.
     fn command(&mut self, command: impl Fn(&mut hovercraft_core::Node, r2p2::Instant) -> Result<(), CommandError>) {
-        self.wait_until(|world| world.command(&command).is_ok());
+        self.wait_until(|world| world.cluster_mut().command(&command).is_ok());
         self.world.run_for(A_WHILE);
     }
 
@@ -141,7 +141,7 @@ impl Cluster {
     fn install(&mut self, nodes: &[u16], program: usize) {
         for &id in nodes {
             if self.durable {
-                self.world.restart_with(id, program);
+                self.world.node_mut(id).restart_with(program);
                 self.world.run_for(A_WHILE);
             } else {
                 self.rejoin(id, program);
@@ -152,9 +152,9 @@ impl Cluster {
 
     /// Replaces a node by its next incarnation, which has no data.
     fn rejoin(&mut self, id: u16, program: usize) {
-        self.world.kill(id);
+        self.world.node_mut(id).kill();
         self.world.host_mut(id).settings_mut().program = program;
-        self.wait_until(|world| matches!(world.admit(id, true), Ok(Some(_))));
+        self.wait_until(|world| matches!(world.cluster_mut().admit(id, true), Ok(Some(_))));
         self.world.run_for(A_WHILE);
     }
 
@@ -185,7 +185,7 @@ impl Cluster {
         self.wait_until(|world| world.running().into_iter().all(|id| has_reached(world, id)));
         self.add();
         converge(&mut self.world);
-        assert_eq!(self.world.hosts_stopped(), [0_u16; 0]);
+        assert_eq!(self.world.nodes().stopped(), [0_u16; 0]);
     }
 
     fn has_incompatibility(&self, id: u16) -> bool {
@@ -215,7 +215,7 @@ pub(super) fn silent_member(seed: u64) {
     cluster.install(&[1, 2], V2);
     cluster.command(|node, now| node.request_transfer(now, Some(NodeId(1))));
     assert_eq!(cluster.world.leader(), Some(1));
-    cluster.world.kill(2);
+    cluster.world.node_mut(2).kill();
     cluster.world.run_for(A_WHILE);
     cluster.install(&[3], V2);
     cluster.assert_waits("n2 does not answer");
@@ -232,10 +232,10 @@ fn a_member_that_was_stopped_to_go_back_can_do_so() {
 pub(super) fn awaited_node(seed: u64) {
     let mut cluster = Cluster::new(seed, false);
     cluster.install(&[1, 2], V2);
-    cluster.world.kill(3);
-    cluster.wait_until(|world| world.admit(3, true).is_ok());
+    cluster.world.node_mut(3).kill();
+    cluster.wait_until(|world| world.cluster_mut().admit(3, true).is_ok());
     cluster.assert_waits("n3 does not answer");
-    assert_eq!(cluster.world.members().map(|members| members.members.len()), Some(2));
+    assert_eq!(cluster.world.nodes().members().map(|members| members.members.len()), Some(2));
     cluster.rejoin(3, V2);
     cluster.assert_reaches(2);
 }
@@ -249,7 +249,7 @@ fn the_change_waits_for_a_node_that_joins_again() {
 pub(super) fn hold(seed: u64) {
     let mut cluster = Cluster::new(seed, true);
     cluster.command(|node, now| node.hold_upgrade(now));
-    (1..=3).for_each(|id| assert!(cluster.world.take_snapshot(id)));
+    (1..=3).for_each(|id| assert!(cluster.world.node_mut(id).take_snapshot()));
     cluster.world.run_for(A_WHILE);
     cluster.install(&[1, 2, 3], V2);
     cluster.assert_waits("an operator holds it");
@@ -269,17 +269,19 @@ fn a_hold_keeps_the_version_until_it_is_released() {
 /// The member that was left out stops with the old program, and then does not start with it.
 pub(super) fn release_without(seed: u64) {
     let mut cluster = Cluster::new(seed, true);
-    let release = |cluster: &mut Cluster| cluster.world.command(|node, now| node.release_upgrade(now, &[NodeId(3)]));
+    let release = |cluster: &mut Cluster| {
+        cluster.world.cluster_mut().command(|node, now| node.release_upgrade(now, &[NodeId(3)]))
+    };
     cluster.install(&[1, 2], V2);
     assert!(matches!(release(&mut cluster), Err(CommandError::CannotRelease(_))), "n3 runs");
-    cluster.world.kill(3);
+    cluster.world.node_mut(3).kill();
     cluster.assert_waits("n3 does not answer");
     assert_eq!(release(&mut cluster), Ok(()));
     cluster.assert_reaches(2);
     assert_eq!(release(&mut cluster), Ok(()), "a repeated command is accepted");
     cluster.install(&[3], V1);
     assert!(cluster.has_incompatibility(3));
-    cluster.world.start(3);
+    cluster.world.node_mut(3).start();
     assert!(cluster.has_incompatibility(3), "the node stops before it has heard or sent anything");
     cluster.install(&[3], V2);
     cluster.assert_reaches(2);
@@ -297,7 +299,7 @@ fn a_release_does_not_leave_out_a_member_that_runs_the_new_program() {
     cluster.command(|node, now| node.hold_upgrade(now));
     cluster.install(&[1, 2, 3], V2);
     cluster.assert_waits("an operator holds it");
-    let refused = cluster.world.command(|node, now| node.release_upgrade(now, &[NodeId(3)]));
+    let refused = cluster.world.cluster_mut().command(|node, now| node.release_upgrade(now, &[NodeId(3)]));
     assert!(matches!(&refused, Err(CommandError::CannotRelease(why)) if why.contains("n3 answers")), "{refused:?}");
     cluster.command(|node, now| node.release_upgrade(now, &[]));
     cluster.assert_reaches(2);
@@ -325,7 +327,7 @@ pub(super) fn join_without_previous(seed: u64) {
     let mut cluster = Cluster::new(seed, seed % 2 == 1);
     cluster.command(|node, now| node.hold_upgrade(now));
     cluster.install(&[1, 2, 3], V2);
-    (1..=3).for_each(|id| _ = cluster.world.take_snapshot(id));
+    (1..=3).for_each(|id| _ = cluster.world.node_mut(id).take_snapshot());
     cluster.command(|node, now| node.release_upgrade(now, &[]));
     cluster.assert_reaches(2);
     let leader = cluster.leader();
@@ -346,7 +348,7 @@ pub(super) fn failed_migration(seed: u64) {
     cluster.install(&[1, 2, 3], V2_THAT_FAILS);
     assert!((1..=3).all(|id| cluster.status(id).has_upgrade_failed()));
     let index = cluster.leader().version_since;
-    let refused = cluster.world.command(|node, now| node.skip_entry(now, index, 0));
+    let refused = cluster.world.cluster_mut().command(|node, now| node.skip_entry(now, index, 0));
     assert!(refused.as_ref().is_err_and(|error| error.to_string().contains("a corrected program")), "{refused:?}");
     cluster.install(&[1, 2, 3], V2);
     cluster.assert_reaches(2);
@@ -397,12 +399,12 @@ fn the_longest_descriptor_is_replicated_whatever_the_limit_on_requests_is() {
         let mut world = World::new(config, Verbose::default);
         let leader = world.elect();
         assert_eq!(call_pair(&mut world, 0, simulator::registers::Request::Add(1, 1)), 1);
-        assert_eq!(world.command(|node, now| node.hold_upgrade(now)), Ok(()));
+        assert_eq!(world.cluster_mut().command(|node, now| node.hold_upgrade(now)), Ok(()));
         converge(&mut world);
         let follower = leader % 3 + 1;
-        assert!(world.take_snapshot(follower));
+        assert!(world.node_mut(follower).take_snapshot());
         world.run_for(A_WHILE);
-        world.restart_with(follower, 0);
+        world.node_mut(follower).restart_with(0);
         assert!(world.node(follower).unwrap().consensus().settings().is_upgrade_held);
     }
 }
@@ -422,7 +424,7 @@ pub(super) fn next_format(seed: u64) {
     cluster.command(|node, now| node.hold_upgrade(now));
     cluster.install(&[3], V1_OF_NEXT_RELEASE);
     cluster.assert_waits("format 2 waits: an operator holds it");
-    (1..=3).for_each(|id| _ = cluster.world.take_snapshot(id));
+    (1..=3).for_each(|id| _ = cluster.world.node_mut(id).take_snapshot());
     cluster.install(&[1, 2, 3], V1);
     assert_eq!(formats(&mut cluster), [1; 3]);
 
@@ -450,7 +452,7 @@ pub(super) fn earlier_release(seed: u64) {
     assert_eq!(formats(&mut cluster), [2; 3]);
     let incompatibility = Incompatibility::UnknownFormat { has: Format::NEWEST, needed: Format::NEWEST.next() };
     for program in [V1, V2] {
-        cluster.world.restart_with(3, program);
+        cluster.world.node_mut(3).restart_with(program);
         cluster.wait_until(|world| world.host(3).stopped().is_some());
         assert_eq!(cluster.world.host(3).stopped(), Some(&StopReason::Incompatible(incompatibility.clone())));
     }
@@ -467,11 +469,11 @@ fn a_program_of_an_earlier_release_refuses_the_next_format() {
 fn the_format_changes_without_a_member_that_the_operator_names() {
     let mut cluster = Cluster::new(3, true);
     cluster.install(&[1, 2], V1_OF_NEXT_RELEASE);
-    cluster.world.kill(3);
+    cluster.world.node_mut(3).kill();
     cluster.leader();
     cluster.command(|node, now| node.release_upgrade(now, &[NodeId(3)]));
     assert_eq!(cluster.leader().format_in_force, 2);
-    cluster.world.restart_with(3, V1);
+    cluster.world.node_mut(3).restart_with(V1);
     cluster.wait_until(|world| world.host(3).stopped().is_some());
     cluster.install(&[3], V1_OF_NEXT_RELEASE);
     assert_eq!(formats(&mut cluster), [2; 3]);
@@ -483,7 +485,7 @@ pub(super) fn mixed_founders(seed: u64) -> u16 {
     config.node.durable = true;
     let program = || Program::new(|| Sum::default().into_state_machine());
     let mut world = World::with_programs(config, vec![program(), program().with_next_format()]);
-    (1..=2).for_each(|id| world.restart_with(id, 1));
+    (1..=2).for_each(|id| world.node_mut(id).restart_with(1));
     let leader = world.elect();
     assert_eq!(formats(&mut Cluster { world, durable: true, sum: 0 }), [1; 3]);
     leader
