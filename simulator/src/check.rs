@@ -72,7 +72,7 @@ use history::linearizability::{self, Model, Verdict as Linearizability};
 use r2p2::client::{Kind as RequestKind, Outcome};
 use rand::rngs::SmallRng;
 
-pub use crate::probe::{CallResult};
+pub use crate::probe::CallResult;
 pub use history::subject::{Subject, Value};
 pub use hovercraft_core::service::{Bytewise, Valuewise};
 

@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
+use hovercraft_admin::start::Startup;
 use hovercraft_core::admin::Applicant;
 use hovercraft_core::applier::{Applier, ApplierConfig};
 use hovercraft_core::node::CommandError;
 use hovercraft_core::snapshot::Opened;
-use hovercraft_admin::start::Startup;
 use hovercraft_core::storage::Identity;
 use hovercraft_core::{ClusterId, Incarnation, LogIndex, MemberId, Node, NodeId};
 use r2p2::Instant;

@@ -36,11 +36,11 @@ mod time;
 use std::fmt;
 use std::time::Duration;
 
-use hovercraft_core::applier::{Applier};
-use hovercraft_core::client::{Endpoint};
-use hovercraft_core::{Node, StateMachine, UnixTime};
 use hovercraft_admin::start::{Refusal, Socket, Startup, Write};
-use hovercraft_core::storage::{Identity};
+use hovercraft_core::applier::Applier;
+use hovercraft_core::client::Endpoint;
+use hovercraft_core::storage::Identity;
+use hovercraft_core::{Node, StateMachine, UnixTime};
 use hovercraft_multicast::aggregator::Aggregator;
 use hovercraft_multicast::gateway::Gateway;
 use hovercraft_multicast::router::Router;
@@ -80,14 +80,14 @@ pub use storage::snapshot_store::Step;
 pub use storage::volume::{DiskTrap, Volume};
 pub use time::clock::ClockConfig;
 
-use context::{Context};
-use datagram::{Datagram};
-use fabric::path::{Fabric};
-use node::process::{Process};
-use record::{tally};
-use role::forwarder::{Forwarder};
-use role::host::{RoleHost};
-use time::event_queue::{ScheduledEvent};
+use context::Context;
+use datagram::Datagram;
+use fabric::path::Fabric;
+use node::process::Process;
+use record::tally;
+use role::forwarder::Forwarder;
+use role::host::RoleHost;
+use time::event_queue::ScheduledEvent;
 
 use crate::checkers::{Checkers, Violation};
 use crate::flight::Party;

@@ -18,8 +18,8 @@ use hovercraft_core::service::{PartitionTokens, Timers};
 use hovercraft_core::{LogIndex, QueryContext};
 use r2p2::Instant;
 
+use super::age::Age;
 use crate::probe::{Action, Call, CallResult, Done};
-use super::age::{Age};
 
 /// Budget for the snapshots that are taken to compare replicas, in bytes per call. So small states
 /// are compared after every call, and large ones less often.

@@ -22,8 +22,8 @@ use hovercraft_core::applier::{OVER_QUOTA, REASON_EVICTED};
 use hovercraft_core::{LogIndex, Mode};
 use r2p2::client::{NotExecuted, Outcome};
 
+use super::age::Age;
 use super::executed::{Executed, Logs, lock};
-use super::age::{Age};
 use super::explain::{explain, last_calls};
 use super::operation::Operation;
 use super::plan::Plan;

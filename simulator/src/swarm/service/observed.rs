@@ -17,9 +17,9 @@ use hovercraft_core::table::{Summary, UNREADABLE};
 use hovercraft_core::{Class, ClientId, Context, QueryContext, Reply, SessionEnd};
 use r2p2::client::Kind;
 
+use super::age::Age;
 use super::executed::{Finding, Log, Logs, Progress, State, lock};
-use super::plan::{Plan};
-use super::age::{Age};
+use super::plan::Plan;
 use crate::panics;
 use crate::probe::{Action, Call, CallResult, Done, Made, Probe};
 

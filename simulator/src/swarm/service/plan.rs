@@ -10,8 +10,8 @@ use hovercraft_core::service::{Fit, Machine, Versions};
 use r2p2::client::Kind;
 use rand::rngs::SmallRng;
 
+use super::age::Age;
 use super::executed::{Executed, Replica};
-use super::age::{Age};
 use super::operation::Operation;
 use crate::probe::{Action, Call, CallResult, Done};
 use crate::swarm::options::{Options, Schemas};

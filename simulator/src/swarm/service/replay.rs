@@ -12,8 +12,8 @@ use r2p2::Instant;
 use rand::Rng;
 use rand::rngs::SmallRng;
 
+use super::age::Age;
 use super::executed::{Executed, Finding, Place, Replica, State};
-use super::age::{Age};
 use super::observed::{migrate, restore, snapshot_of, state_of};
 use super::plan::Plan;
 use crate::panics;

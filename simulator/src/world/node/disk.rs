@@ -1,8 +1,8 @@
 //! What faults and operators do to the disk of a node.
 
+use hovercraft_admin::start::Write;
 use hovercraft_core::Membership;
 use hovercraft_core::snapshot::Opened;
-use hovercraft_admin::start::Write;
 use hovercraft_core::storage::Identity;
 
 use super::hosts::Nodes;

@@ -1,7 +1,7 @@
 //! Everything that makes one node act: faults, commands, and the events of the world.
 
-use hovercraft_core::node::CommandError;
 use hovercraft_admin::start::{Socket, Startup, Write};
+use hovercraft_core::node::CommandError;
 use hovercraft_core::storage::Identity;
 use hovercraft_core::{MemberId, Node, NodeId};
 use r2p2::Instant;
