@@ -32,11 +32,6 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
-#[cfg(feature = "tokio")]
-mod asynchronous;
-
-#[cfg(feature = "tokio")]
-pub use asynchronous::{AsyncClient, Subscription};
 #[doc(inline)]
 pub use hovercraft_core::applier::OVER_QUOTA;
 #[doc(inline)]
@@ -44,5 +39,8 @@ pub use hovercraft_runtime::client::{
     ActsFor, Client, ClientOptions, Completion, ConnectError, Event, KeyRefusal, Kind, LastError, NotExecuted, Outcome,
     PipelinedClient, SubmitError, Ticket,
 };
+#[cfg(feature = "tokio")]
+#[doc(inline)]
+pub use hovercraft_tokio::{AsyncClient, Subscription};
 #[doc(inline)]
 pub use r2p2::client::ClientCounters;

@@ -94,8 +94,6 @@ mod app;
 pub mod client;
 #[cfg(feature = "program")]
 pub mod command;
-#[cfg(feature = "program")]
-mod commands;
 pub mod config;
 pub mod datapath;
 pub mod node;
@@ -104,9 +102,6 @@ mod program;
 pub mod service;
 #[cfg(feature = "simulator")]
 pub mod simulator;
-#[cfg(feature = "tls")]
-#[doc(hidden)]
-pub mod tls;
 #[cfg(feature = "program")]
 mod versions;
 #[cfg(feature = "bench")]

@@ -6,10 +6,10 @@ use std::process::ExitCode;
 use hovercraft_bench::workload::Workloads;
 use hovercraft_commands::command::Failure;
 use hovercraft_commands::{Catalog, Command, Runnable};
+#[cfg(feature = "sim")]
+use hovercraft_sim::Simulations;
 
 use crate::app::App;
-#[cfg(feature = "sim")]
-use crate::commands::sim::Simulations;
 
 /// Runs a program for one service: the `main` function of most programs.
 ///
@@ -146,11 +146,11 @@ impl Program {
         hovercraft_engines::install();
         let optional: Vec<Command> = vec![
             #[cfg(feature = "http")]
-            crate::commands::http::command(),
+            hovercraft_http::command(),
             #[cfg(feature = "top")]
-            crate::commands::top::command(),
+            hovercraft_top::command(),
             #[cfg(feature = "sim")]
-            crate::commands::sim::command(self.simulations),
+            hovercraft_sim::command(self.simulations),
             #[cfg(feature = "bench")]
             (self.bench_command)(self.workloads),
         ];

@@ -1,5 +1,7 @@
 //! The certificate of a TLS server, for `hovercraft http` and the front end of Redis.
 
+#![forbid(unsafe_code)]
+
 use std::path::Path;
 use std::sync::Arc;
 

@@ -3,6 +3,10 @@
 //! One task, the driver, receives replies and sends requests and retransmissions. A caller queues
 //! its request, wakes the driver and waits for the completion. So requests of several tasks share
 //! a bundle, and leave in one system call.
+//!
+//! Users import it from `hovercraft::client`, with the `tokio` feature.
+
+#![forbid(unsafe_code)]
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
@@ -16,6 +20,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_core::Stream;
 use hovercraft_core::service::Interface;
+use hovercraft_runtime::client::{ClientOptions, ConnectError, Connection, LastError, decode_event, decode_reply};
 use r2p2::Instant;
 use r2p2::client::{Completion, Event, Kind, NotExecuted, Outcome, SubmitError, Ticket};
 use r2p2::wire::{INBOX_BYTES, MESSAGE_COST};
@@ -23,8 +28,6 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::{Notify, Semaphore, SemaphorePermit, oneshot};
 use tokio::task::AbortHandle;
-
-use hovercraft_runtime::client::{ClientOptions, ConnectError, Connection, LastError, decode_event, decode_reply};
 
 /// Maximum size in bytes of the events that wait in a subscription. Further events are only counted
 /// as missed. The limit is large because one retransmitted message can release the client's whole

@@ -15,11 +15,11 @@ mod implementation {
 
     /// The certificate of the front end. Its files are read again when they change.
     #[derive(Debug)]
-    pub(in crate::front_end) struct Certificate(hovercraft::tls::Tls);
+    pub(in crate::front_end) struct Certificate(hovercraft_tls::Tls);
 
     impl Certificate {
         pub(in crate::front_end) fn load(chain: &Path, key: &Path) -> io::Result<Self> {
-            hovercraft::tls::Tls::load(chain, key, &[]).map(Self).map_err(io::Error::other)
+            hovercraft_tls::Tls::load(chain, key, &[]).map(Self).map_err(io::Error::other)
         }
 
         /// Begins the server side of a TLS session with the current certificate.

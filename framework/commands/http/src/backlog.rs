@@ -6,10 +6,10 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use serde_json::Value;
 
-use super::caller::KeyFile;
-use super::events::event;
-use super::limits::Slots;
-use super::lock;
+use crate::caller::KeyFile;
+use crate::events::event;
+use crate::limits::Slots;
+use crate::lock;
 
 /// Size of the newest messages that a session keeps so that a broken stream can resume, in bytes.
 /// A successful write to a connection does not prove that the caller has a message.
@@ -29,7 +29,7 @@ const MESSAGE_OVERHEAD: usize = 256;
 /// use the most memory. It drops the oldest messages from that credential's largest backlog. So
 /// readers that fall behind miss messages, and prompt ones do not.
 #[derive(Debug)]
-pub(super) struct Backlogs {
+pub(crate) struct Backlogs {
     memory: Arc<Slots>,
     table: Mutex<Table>,
 }
@@ -59,20 +59,20 @@ struct Queue {
 /// Handle to the service's messages that the HTTP server buffers for one session's event stream, in
 /// the shared [`Backlogs`]. Dropping it frees these messages.
 #[derive(Debug)]
-pub(super) struct Backlog {
+pub(crate) struct Backlog {
     of: Arc<Backlogs>,
     key: KeyFile,
     id: u64,
 }
 
 impl Backlogs {
-    pub(super) fn new(bytes_max: usize) -> Arc<Self> {
+    pub(crate) fn new(bytes_max: usize) -> Arc<Self> {
         Arc::new(Self { memory: Slots::new("bytes of messages", bytes_max), table: Mutex::default() })
     }
 
     /// Creates an empty backlog, which buffers the service's messages for the event stream of one
     /// HTTP session. `key` is the credential of the session's caller.
-    pub(super) fn open(self: &Arc<Self>, key: &KeyFile) -> Backlog {
+    pub(crate) fn open(self: &Arc<Self>, key: &KeyFile) -> Backlog {
         let mut table = lock(&self.table);
         table.newest_id += 1;
         let id = table.newest_id;
@@ -80,7 +80,7 @@ impl Backlogs {
         Backlog { of: Arc::clone(self), key: key.clone(), id }
     }
 
-    pub(super) fn report(&self) -> Value {
+    pub(crate) fn report(&self) -> Value {
         let mut report = self.memory.report();
         report["dropped"] = lock(&self.table).dropped.into();
         report
@@ -125,7 +125,7 @@ impl Backlog {
     /// Stores `event`, the server-sent event for the message `number`, and drops old messages if
     /// necessary. If that frees too little memory, drops `event` too. `delivered` is the id of the
     /// last event that the session's stream has delivered, if a stream is open.
-    pub(super) fn push(&self, number: u64, event: Vec<u8>, delivered: Option<u64>) {
+    pub(crate) fn push(&self, number: u64, event: Vec<u8>, delivered: Option<u64>) {
         let (cost, mut table) = (event.len() + MESSAGE_OVERHEAD, lock(&self.of.table));
         let queue = table.queue(self);
         queue.newest = number;
@@ -148,20 +148,20 @@ impl Backlog {
 
     /// Notes that the next `count` messages from the service to this HTTP session are lost, by
     /// skipping their numbers.
-    pub(super) fn miss(&self, count: u64) {
+    pub(crate) fn miss(&self, count: u64) {
         let mut table = lock(&self.of.table);
         let queue = table.queue(self);
         queue.newest = queue.newest.saturating_add(count);
     }
 
-    pub(super) fn newest(&self) -> u64 {
+    pub(crate) fn newest(&self) -> u64 {
         lock(&self.of.table).queue(self).newest
     }
 
     /// Returns the id and the text of the server-sent event that follows the id `last`. If messages
     /// are missing there, it is a `missed` event, whose id is the number of the last missed
     /// message.
-    pub(super) fn after(&self, last: u64) -> Option<(u64, Bytes)> {
+    pub(crate) fn after(&self, last: u64) -> Option<(u64, Bytes)> {
         let mut table = lock(&self.of.table);
         let Queue { messages, newest, .. } = table.queue(self);
         let missed_until = match messages.get(messages.partition_point(|(number, _)| *number <= last)) {

@@ -3,22 +3,22 @@
 use std::convert::Infallible;
 use std::time::Duration;
 
-use crate::client::AsyncClient;
 use bytes::Bytes;
 use hovercraft_commands::any_app::Codec;
 use hovercraft_core::service::KEY_LEN_MAX;
 use hovercraft_runtime::client::Kind;
+use hovercraft_tokio::AsyncClient;
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt, Full};
 use hyper::body::{Body as _, Incoming};
 use hyper::header::{CONTENT_TYPE, HeaderValue};
 use hyper::{HeaderMap, Response, StatusCode};
 
-use super::caller::KeyFile;
-use super::inspect::inspect;
-use super::limits::Slot;
-use super::problem::{Executed, Problem};
-use super::state::State;
+use crate::caller::KeyFile;
+use crate::inspect::inspect;
+use crate::limits::Slot;
+use crate::problem::{Executed, Problem};
+use crate::state::State;
 
 /// Maximum length of a request's body in bytes. JSON is longer than the encoding that nodes
 /// receive.
@@ -33,18 +33,18 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 /// broken connection instead of the response.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
 
-pub(super) type Body = UnsyncBoxBody<Bytes, Infallible>;
+pub(crate) type Body = UnsyncBoxBody<Bytes, Infallible>;
 
 /// Handle to the server's memory budget for HTTP bodies. Memory taken through it is charged to
 /// `key`, the key file with which the caller is authenticated.
 #[derive(Clone, Copy)]
-pub(super) struct Budget<'a> {
+pub(crate) struct Budget<'a> {
     state: &'a State,
     key: &'a KeyFile,
 }
 
 impl<'a> Budget<'a> {
-    pub(super) const fn new(state: &'a State, key: &'a KeyFile) -> Self {
+    pub(crate) const fn new(state: &'a State, key: &'a KeyFile) -> Self {
         Self { state, key }
     }
 
@@ -56,7 +56,7 @@ impl<'a> Budget<'a> {
 
     /// Charges `body` to the memory budget until the returned bytes are dropped, which a slow
     /// reader can delay.
-    pub(super) fn hold(self, body: Vec<u8>) -> Result<Bytes, Problem> {
+    pub(crate) fn hold(self, body: Vec<u8>) -> Result<Bytes, Problem> {
         Ok(match self.take(body.len())? {
             Some(slot) => slot.attach(body),
             None => body.into(),
@@ -64,7 +64,7 @@ impl<'a> Budget<'a> {
     }
 
     /// Reads the body of a request.
-    pub(super) async fn read(self, mut body: Incoming) -> Result<Bytes, Problem> {
+    pub(crate) async fn read(self, mut body: Incoming) -> Result<Bytes, Problem> {
         match tokio::time::timeout(BODY_TIMEOUT, self.collect(&mut body)).await {
             Ok(Ok(whole)) => Ok(whole),
             Ok(Err(problem)) => {
@@ -104,7 +104,7 @@ impl<'a> Budget<'a> {
 }
 
 /// An encoded request to the service.
-pub(super) struct Call {
+pub(crate) struct Call {
     codec: &'static Codec,
     request: Bytes,
     kind: Kind,
@@ -113,7 +113,7 @@ pub(super) struct Call {
 impl Call {
     /// Converts the text of an HTTP request body into an encoded request for the service. Attaches
     /// the idempotency key `key`, if there is one.
-    pub(super) fn parse(budget: Budget<'_>, text: Bytes, key: Option<&str>) -> Result<Self, Problem> {
+    pub(crate) fn parse(budget: Budget<'_>, text: Bytes, key: Option<&str>) -> Result<Self, Problem> {
         let (app, request_max) = (budget.state.app(), budget.state.request_max());
         let codec = app.codec_for(&text);
         if let Some([schema, ..]) = &*codec.schemas {
@@ -134,17 +134,17 @@ impl Call {
         Ok(Self { codec, request: budget.hold(request.into())?, kind })
     }
 
-    pub(super) const fn kind(&self) -> Kind {
+    pub(crate) const fn kind(&self) -> Kind {
         self.kind
     }
 
     /// The encoding in which the caller has written the request, and expects the reply.
-    pub(super) const fn codec(&self) -> &'static Codec {
+    pub(crate) const fn codec(&self) -> &'static Codec {
         self.codec
     }
 
     /// Sends the request to the cluster, and returns the reply in the caller's encoding.
-    pub(super) async fn send(&self, client: &AsyncClient<Bytes>) -> Result<Bytes, Problem> {
+    pub(crate) async fn send(&self, client: &AsyncClient<Bytes>) -> Result<Bytes, Problem> {
         let outcome = match self.kind {
             Kind::Read => client.read(&self.request).await,
             Kind::Write => client.write(&self.request).await,
@@ -159,7 +159,7 @@ impl Call {
 
 /// Value of the header `Idempotency-Key`. Its draft standard demands quotes, which most clients
 /// omit.
-pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Option<String>, Problem> {
+pub(crate) fn idempotency_key(headers: &HeaderMap) -> Result<Option<String>, Problem> {
     let Some(value) = headers.get("idempotency-key") else { return Ok(None) };
     let key = value.to_str().unwrap_or_default().trim();
     let key = key.strip_prefix('"').and_then(|key| key.strip_suffix('"')).unwrap_or(key);
@@ -170,7 +170,7 @@ pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Option<String>, Pro
     }
 }
 
-pub(super) fn response(status: StatusCode, kind: &'static str, body: impl Into<Bytes>) -> Response<Body> {
+pub(crate) fn response(status: StatusCode, kind: &'static str, body: impl Into<Bytes>) -> Response<Body> {
     let mut response = Response::new(Full::new(body.into()).boxed_unsync());
     *response.status_mut() = status;
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));
@@ -178,7 +178,7 @@ pub(super) fn response(status: StatusCode, kind: &'static str, body: impl Into<B
 }
 
 /// A reply with the status 204.
-pub(super) fn no_content() -> Response<Body> {
+pub(crate) fn no_content() -> Response<Body> {
     let mut response = Response::new(Body::default());
     *response.status_mut() = StatusCode::NO_CONTENT;
     response

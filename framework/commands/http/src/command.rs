@@ -11,8 +11,8 @@ use hovercraft_commands::node::ServiceArgs;
 use hovercraft_commands::output::{Failure, say};
 use hovercraft_commands::signals::StopSignals;
 
-use super::server::{Access, Server};
-use super::sites::Sites;
+use crate::server::{Access, Server};
+use crate::sites::Sites;
 
 /// Serve programs in other languages: JSON over HTTP, until Ctrl-C.
 ///
@@ -96,7 +96,7 @@ impl Args {
 }
 
 /// Returns the command `http`.
-pub(crate) fn command() -> Command {
+pub fn command() -> Command {
     Command::new("http", |args| run(&args))
 }
 

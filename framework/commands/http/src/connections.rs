@@ -9,9 +9,9 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
-use super::caller::KeyFile;
-use super::limits::Slot;
-use super::lock;
+use crate::caller::KeyFile;
+use crate::limits::Slot;
+use crate::lock;
 
 /// Time after which a server at its connection limit looks again for an idle connection that it can
 /// close to make room for a new one.
@@ -19,7 +19,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(100);
 
 /// The open connections, except those that carry an event stream.
 #[derive(Debug)]
-pub(super) struct Connections {
+pub(crate) struct Connections {
     max: usize,
     room: Arc<Semaphore>,
     idle: Mutex<Idle>,
@@ -52,7 +52,7 @@ enum Owner {
 /// A permit for one open HTTP connection, which counts towards the server's connection limit.
 /// Dropping it makes room for another connection.
 #[derive(Debug)]
-pub(super) struct Connection {
+pub(crate) struct Connection {
     of: Arc<Connections>,
     displaced: Arc<Notify>,
     place: Mutex<Place>,
@@ -76,16 +76,16 @@ enum Place {
 /// Guard that keeps the server from closing a connection to make room for a new one, until it is
 /// dropped.
 #[derive(Debug)]
-pub(super) struct Busy<'a>(&'a Connection, KeyFile);
+pub(crate) struct Busy<'a>(&'a Connection, KeyFile);
 
 impl Connections {
-    pub(super) fn new(max: usize) -> Arc<Self> {
+    pub(crate) fn new(max: usize) -> Arc<Self> {
         Arc::new(Self { max, room: Arc::new(Semaphore::new(max)), idle: Mutex::default() })
     }
 
     /// Waits until a new connection fits into the limit, and displaces an idle connection if
     /// necessary.
-    pub(super) async fn admit(self: &Arc<Self>) -> Connection {
+    pub(crate) async fn admit(self: &Arc<Self>) -> Connection {
         let room = loop {
             if self.room.available_permits() == 0 {
                 self.displace_one();
@@ -123,7 +123,7 @@ impl Connections {
         }
     }
 
-    pub(super) fn report(&self) -> Value {
+    pub(crate) fn report(&self) -> Value {
         let used = self.max - self.room.available_permits();
         json!({ "used": used, "max": self.max, "displaced": lock(&self.idle).displaced })
     }
@@ -144,28 +144,28 @@ impl Idle {
 impl Connection {
     /// Completes when the server has chosen to close this idle connection to make room for a new
     /// one.
-    pub(super) async fn displaced(&self) {
+    pub(crate) async fn displaced(&self) {
         self.displaced.notified().await;
     }
 
     /// Attributes the connection to the caller with the key file `key`, after the server has
     /// accepted the headers of an HTTP request on it. The connection counts as idle, because the
     /// body may still be missing.
-    pub(super) fn prove(&self, key: &KeyFile) {
+    pub(crate) fn prove(&self, key: &KeyFile) {
         self.set_idle(Some(Owner::Key(key.clone())));
     }
 
     /// Marks the connection as busy while the server works on a fully received request. Until the
     /// returned guard is dropped, the server does not close this connection to make room for a new
     /// one.
-    pub(super) fn busy(&self, key: &KeyFile) -> Busy<'_> {
+    pub(crate) fn busy(&self, key: &KeyFile) -> Busy<'_> {
         self.set_idle(None);
         Busy(self, key.clone())
     }
 
     /// Counts this HTTP connection as an event stream until it closes, so it is never closed for
     /// being idle. It holds `slot`, its reservation under the limit on streams.
-    pub(super) fn become_stream(&self, slot: Arc<Slot>) {
+    pub(crate) fn become_stream(&self, slot: Arc<Slot>) {
         self.set_idle(None);
         *lock(&self.place) = Place::Stream { _slot: slot };
     }

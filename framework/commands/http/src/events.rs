@@ -11,20 +11,20 @@ use hyper::Response;
 use hyper::body::Frame;
 use hyper::header::{CONNECTION, CONTENT_TYPE, HeaderValue};
 
-use super::call::Body;
-use super::caller::Caller;
-use super::session::{End, Held, Reader};
-use super::state::State;
+use crate::call::Body;
+use crate::caller::Caller;
+use crate::session::{End, Held, Reader};
+use crate::state::State;
 
 /// Time without an event after which a stream sends a comment line, to detect whether the HTTP
 /// client is still there.
 const COMMENT_EVERY: Duration = Duration::from_secs(5);
 /// A comment line of server-sent events, which HTTP clients ignore.
-pub(super) const COMMENT: Bytes = Bytes::from_static(b":\n\n");
+pub(crate) const COMMENT: Bytes = Bytes::from_static(b":\n\n");
 
 /// Returns a response that streams the server-sent event `first`, and then the events of `reader`.
 /// If `held` is set, that session ends with the stream.
-pub(super) fn stream(
+pub(crate) fn stream(
     state: Arc<State>,
     caller: Caller,
     first: Bytes,
@@ -80,7 +80,7 @@ impl hyper::body::Body for Events {
 }
 
 /// Encodes a server-sent event. Each line of `data` becomes one `data:` field.
-pub(super) fn event(name: &str, id: Option<u64>, data: &[u8]) -> Vec<u8> {
+pub(crate) fn event(name: &str, id: Option<u64>, data: &[u8]) -> Vec<u8> {
     let mut text = format!("event: {name}\n").into_bytes();
     // Room for the id and one line, so that a long event is allocated once.
     text.reserve(data.len() + 40);
@@ -98,7 +98,7 @@ pub(super) fn event(name: &str, id: Option<u64>, data: &[u8]) -> Vec<u8> {
 
 /// Returns the decoded value of the parameter `name` in a URL's query. `None` if it is missing or
 /// has an invalid escape.
-pub(super) fn query_parameter(query: &str, name: &str) -> Option<Vec<u8>> {
+pub(crate) fn query_parameter(query: &str, name: &str) -> Option<Vec<u8>> {
     let value = query.split('&').find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))?;
     let mut bytes = value.bytes();
     let mut decoded = Vec::new();

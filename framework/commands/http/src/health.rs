@@ -14,9 +14,9 @@ use hyper::{Method, Response, StatusCode};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::call::{Body, response};
-use super::problem::Problem;
-use super::state::State;
+use crate::call::{Body, response};
+use crate::problem::Problem;
+use crate::state::State;
 
 /// Minimum time between the starts of two checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
@@ -30,7 +30,7 @@ const FIRST_WAIT: Duration = Duration::from_millis(500);
 /// The time of the last successful check. Checks start with the first request for it, so that a
 /// server without probes adds nothing to the log of an idle cluster.
 #[derive(Debug, Default)]
-pub(super) struct Readiness(OnceLock<watch::Receiver<Option<Instant>>>);
+pub(crate) struct Readiness(OnceLock<watch::Receiver<Option<Instant>>>);
 
 #[derive(Debug, thiserror::Error)]
 enum CheckError {
@@ -43,7 +43,7 @@ enum CheckError {
 }
 
 /// Answers a request for a health endpoint. Returns `None` for any other path.
-pub(super) async fn answer(state: &Arc<State>, head: &Parts) -> Option<Result<Response<Body>, Problem>> {
+pub(crate) async fn answer(state: &Arc<State>, head: &Parts) -> Option<Result<Response<Body>, Problem>> {
     let ok = || Ok(response(StatusCode::OK, "text/plain", "ok\n"));
     Some(match head.uri.path() {
         "/livez" | "/readyz" if !matches!(head.method, Method::GET | Method::HEAD) => {

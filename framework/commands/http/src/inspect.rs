@@ -10,12 +10,12 @@ use std::fmt;
 use hovercraft_core::service::schema::{Field, Names, Primitive, Schema, Shape};
 use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 
-use super::problem::Problem;
+use crate::problem::Problem;
 
 /// Checks the JSON request `text` against `schema` before it is decoded. Fails if an object or
 /// array is malformed or has an unknown field, or if its encoded form would certainly exceed
 /// `request_max` bytes. All other mistakes are left to the decoder.
-pub(super) fn inspect(text: &[u8], schema: &Schema, request_max: usize) -> Result<(), Problem> {
+pub(crate) fn inspect(text: &[u8], schema: &Schema, request_max: usize) -> Result<(), Problem> {
     // Any other text is a single value, which may lack its quotes.
     if !matches!(text.trim_ascii_start(), [b'[' | b'{', ..]) {
         return Ok(());

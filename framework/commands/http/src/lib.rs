@@ -18,6 +18,8 @@
 //! numbers. The server keeps no other state that a caller depends on. A caller may repeat a call at
 //! another process, because the group itself remembers idempotency keys.
 
+#![forbid(unsafe_code)]
+
 mod backlog;
 mod call;
 mod caller;
@@ -41,7 +43,7 @@ mod tokens;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-pub(crate) use self::command::command;
+pub use self::command::command;
 
 /// Locks a mutex. A panic while one request is answered must not make all others fail.
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {

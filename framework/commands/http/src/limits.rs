@@ -8,9 +8,9 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use serde_json::{Value, json};
 
-use super::caller::KeyFile;
-use super::lock;
-use super::problem::Problem;
+use crate::caller::KeyFile;
+use crate::lock;
+use crate::problem::Problem;
 
 /// Number of file descriptors reserved for the runtime, the log, and files that are read now and
 /// then.
@@ -26,29 +26,29 @@ const FILES_OF_CLIENT: usize = 6;
 /// budgets for HTTP bodies and session messages do not cover.
 const EACH_MAX: usize = 1024;
 /// Budget for the bodies of all requests and responses, in bytes.
-pub(super) const BODY_BYTES_MAX: usize = 64 << 20;
+pub(crate) const BODY_BYTES_MAX: usize = 64 << 20;
 /// Memory limit in bytes for the service's messages that all HTTP sessions together buffer for
 /// their event streams.
-pub(super) const MESSAGE_BYTES_MAX: usize = 64 << 20;
+pub(crate) const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
 /// Limits of the HTTP server, chosen so that the process stays within its limit of open files.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct Limits {
+pub(crate) struct Limits {
     /// Maximum number of connections that carry no event stream.
-    pub(super) connections: usize,
+    pub(crate) connections: usize,
     /// Maximum number of HTTP calls to the service that may be in flight. It is half of
     /// `connections`, so that there is always room for a new connection.
-    pub(super) calls: usize,
-    pub(super) streams: usize,
-    pub(super) sessions: usize,
+    pub(crate) calls: usize,
+    pub(crate) streams: usize,
+    pub(crate) sessions: usize,
     /// Maximum number of client key files (credentials for the cluster) to which HTTP bearer tokens
     /// may refer. For each key file the server runs a separate cluster client, which uses file
     /// descriptors.
-    pub(super) keys: usize,
+    pub(crate) keys: usize,
 }
 
 impl Limits {
-    pub(super) fn within(files: usize, has_tokens: bool) -> Result<Self, String> {
+    pub(crate) fn within(files: usize, has_tokens: bool) -> Result<Self, String> {
         if files < FILES_MIN {
             return Err(format!("it may open {files} files, and needs {FILES_MIN}; raise `ulimit -n`"));
         }
@@ -63,7 +63,7 @@ impl Limits {
 
 /// A quota of streams, sessions, calls or bytes, which callers reserve in units called slots.
 #[derive(Debug)]
-pub(super) struct Slots {
+pub(crate) struct Slots {
     /// Plural name of the resource that this quota limits, for log messages.
     name: &'static str,
     max: usize,
@@ -79,7 +79,7 @@ struct Taken {
 
 /// A reservation of some of the [`Slots`]. Dropping it releases them.
 #[derive(Debug)]
-pub(super) struct Slot {
+pub(crate) struct Slot {
     of: Arc<Slots>,
     key: KeyFile,
     count: usize,
@@ -93,7 +93,7 @@ struct Counted {
 }
 
 impl Slots {
-    pub(super) fn new(name: &'static str, max: usize) -> Arc<Self> {
+    pub(crate) fn new(name: &'static str, max: usize) -> Arc<Self> {
         Arc::new(Self { name, max, taken: Mutex::default() })
     }
 
@@ -103,7 +103,7 @@ impl Slots {
     ///
     /// All callers whose bearer tokens name one key file may together hold at most half of the
     /// units not held by other callers. So they cannot starve the others.
-    pub(super) fn try_take(self: &Arc<Self>, key: &KeyFile, count: usize) -> Option<Slot> {
+    pub(crate) fn try_take(self: &Arc<Self>, key: &KeyFile, count: usize) -> Option<Slot> {
         let (Self { name, max, .. }, mut taken) = (&**self, lock(&self.taken));
         let (own, free) = (taken.by_key.get(key).copied().unwrap_or(0), max - taken.total);
         if count > free || key.is_some() && own + count > (own + free).div_ceil(2) {
@@ -120,7 +120,7 @@ impl Slots {
 
     /// Reserves `count` slots like [`try_take`](Self::try_take). A refusal becomes an HTTP error
     /// that explains the limit.
-    pub(super) fn take(self: &Arc<Self>, key: &KeyFile, count: usize) -> Result<Slot, Problem> {
+    pub(crate) fn take(self: &Arc<Self>, key: &KeyFile, count: usize) -> Result<Slot, Problem> {
         self.try_take(key, count).ok_or_else(|| {
             let (Self { name, max, .. }, own) = (&**self, self.used_by(key));
             let detail = match key {
@@ -133,11 +133,11 @@ impl Slots {
 
     /// Returns how many units of this quota (streams, sessions, calls or bytes) the HTTP callers
     /// with this key file have reserved.
-    pub(super) fn used_by(&self, key: &KeyFile) -> usize {
+    pub(crate) fn used_by(&self, key: &KeyFile) -> usize {
         lock(&self.taken).by_key.get(key).copied().unwrap_or(0)
     }
 
-    pub(super) fn report(&self) -> Value {
+    pub(crate) fn report(&self) -> Value {
         let taken = lock(&self.taken);
         json!({ "used": taken.total, "max": self.max, "refused": taken.refused })
     }
@@ -146,7 +146,7 @@ impl Slots {
 impl Slot {
     /// Wraps `bytes` so that they hold this quota reservation until their last clone is dropped,
     /// wherever that happens.
-    pub(super) fn attach(self, bytes: Vec<u8>) -> Bytes {
+    pub(crate) fn attach(self, bytes: Vec<u8>) -> Bytes {
         Bytes::from_owner(Counted { bytes: bytes.into(), _slot: self })
     }
 }

@@ -3,13 +3,13 @@
 use hovercraft_commands::AnyApp;
 use serde_json::{Map, Value, json};
 
-use super::components::{self, ROOTS, reference};
+use crate::components::{self, ROOTS, reference};
 
 /// Returns the body of `GET /openapi.json`.
 ///
 /// Generated clients name their functions after the ids of the operations, and their classes after
 /// the components. So a changed name breaks the programs of callers.
-pub(super) fn describe(app: &AnyApp, has_tokens: bool) -> Value {
+pub(crate) fn describe(app: &AnyApp, has_tokens: bool) -> Value {
     let codec = app.codec();
     let content = |schema: &str| json!({ codec.media_type: { "schema": reference(schema) } });
     let object = |schema: &str| json!({ "application/json": { "schema": reference(schema) } });

@@ -8,7 +8,7 @@ use hyper::header::{ALLOW, CONNECTION, HeaderValue, RETRY_AFTER, WWW_AUTHENTICAT
 use hyper::{Response, StatusCode};
 use serde_json::json;
 
-use super::call::{Body, response};
+use crate::call::{Body, response};
 
 /// Maximum length in bytes of the `detail` text of an error response. The text may quote the
 /// request, and is not charged to any memory budget.
@@ -16,7 +16,7 @@ const DETAIL_MAX: usize = 2048;
 
 /// Whether the service has executed a request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Executed {
+pub(crate) enum Executed {
     Yes,
     No,
     Perhaps,
@@ -25,14 +25,14 @@ pub(super) enum Executed {
 impl Executed {
     /// Returns whether a request that was sent but never answered may have been executed. A write
     /// may have been. A read changes nothing, so it counts as not executed.
-    pub(super) fn without_reply(kind: Kind) -> Self {
+    pub(crate) fn without_reply(kind: Kind) -> Self {
         if kind == Kind::Read { Self::No } else { Self::Perhaps }
     }
 }
 
 /// A response that explains why there is no reply (RFC 9457).
 #[derive(Debug)]
-pub(super) struct Problem {
+pub(crate) struct Problem {
     status: StatusCode,
     title: &'static str,
     detail: String,
@@ -41,7 +41,7 @@ pub(super) struct Problem {
 }
 
 impl Problem {
-    pub(super) fn new(status: StatusCode, title: &'static str, detail: impl Into<String>) -> Self {
+    pub(crate) fn new(status: StatusCode, title: &'static str, detail: impl Into<String>) -> Self {
         let mut detail = detail.into();
         if detail.len() > DETAIL_MAX {
             // The cause is at the start, and the remedy at the end.
@@ -52,16 +52,16 @@ impl Problem {
         Self { status, title, detail, executed: Executed::No, allow: None }
     }
 
-    pub(super) fn executed(self, executed: Executed) -> Self {
+    pub(crate) fn executed(self, executed: Executed) -> Self {
         Self { executed, ..self }
     }
 
-    pub(super) fn invalid(detail: impl Into<String>) -> Self {
+    pub(crate) fn invalid(detail: impl Into<String>) -> Self {
         Self::new(StatusCode::BAD_REQUEST, "invalid request", detail)
     }
 
     /// Explains that the encoding of a request exceeds the cluster's limit.
-    pub(super) fn too_long(limit: usize) -> Self {
+    pub(crate) fn too_long(limit: usize) -> Self {
         let detail = format!("the cluster accepts {limit} bytes; split the request, or raise `limits.request_max`");
         Self::new(StatusCode::PAYLOAD_TOO_LARGE, "the request is too long", detail)
     }
@@ -69,7 +69,7 @@ impl Problem {
     /// Adapts this error, which says that there is no memory for a reply, to the request's `kind`.
     /// For a read it stays unchanged. For a write it warns that the write was executed, so the
     /// caller must not simply retry.
-    pub(super) fn for_reply(self, kind: Kind) -> Self {
+    pub(crate) fn for_reply(self, kind: Kind) -> Self {
         if kind == Kind::Read {
             return self;
         }
@@ -77,21 +77,21 @@ impl Problem {
         Self::new(StatusCode::BAD_GATEWAY, "the reply is lost", detail).executed(Executed::Yes)
     }
 
-    pub(super) fn forbidden(title: &'static str, detail: impl Into<String>) -> Self {
+    pub(crate) fn forbidden(title: &'static str, detail: impl Into<String>) -> Self {
         Self::new(StatusCode::FORBIDDEN, title, detail)
     }
 
-    pub(super) fn unavailable(title: &'static str, detail: impl Into<String>) -> Self {
+    pub(crate) fn unavailable(title: &'static str, detail: impl Into<String>) -> Self {
         Self::new(StatusCode::SERVICE_UNAVAILABLE, title, detail)
     }
 
-    pub(super) fn wrong_method(allowed: &'static str, detail: impl Into<String>) -> Self {
+    pub(crate) fn wrong_method(allowed: &'static str, detail: impl Into<String>) -> Self {
         Self { allow: Some(allowed), ..Self::new(StatusCode::METHOD_NOT_ALLOWED, "wrong method", detail) }
     }
 
     /// Returns the error response for when the server cannot create a client of the cluster for the
     /// caller.
-    pub(super) fn no_client(error: &ConnectError) -> Self {
+    pub(crate) fn no_client(error: &ConnectError) -> Self {
         match error {
             ConnectError::Key(error) => Self::forbidden("the client key cannot be used", error.to_string()),
             other => Self::unavailable("the server cannot create a client", other.to_string()),
@@ -99,7 +99,7 @@ impl Problem {
     }
 
     /// Explains why the cluster has not accepted a request, which was not executed.
-    pub(super) fn not_accepted(last_error: LastError) -> Self {
+    pub(crate) fn not_accepted(last_error: LastError) -> Self {
         match last_error {
             LastError::Key(refusal) => Self::forbidden("the cluster refuses the client key", refusal.to_string()),
             LastError::NoReply => Self::unavailable(
@@ -113,7 +113,7 @@ impl Problem {
 
     /// Returns the service's reply if `outcome` is a success. Converts any other outcome into an
     /// HTTP error response.
-    pub(super) fn of(outcome: Outcome, kind: Kind, last_error: impl FnOnce() -> LastError) -> Result<Bytes, Self> {
+    pub(crate) fn of(outcome: Outcome, kind: Kind, last_error: impl FnOnce() -> LastError) -> Result<Bytes, Self> {
         let unknown = |status, title, cause: &str| {
             let remedy = match kind {
                 Kind::Read => "You can repeat the request",
@@ -171,7 +171,7 @@ impl Problem {
         })
     }
 
-    pub(super) fn response(self) -> Response<Body> {
+    pub(crate) fn response(self) -> Response<Body> {
         let Self { status, title, detail, executed, allow } = self;
         let executed = match executed {
             Executed::Yes => "yes",

@@ -4,10 +4,10 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::tls::Certified;
 use bytes::Bytes;
 use hovercraft_core::service::KEY_OF_SESSION;
 use hovercraft_runtime::client::Kind;
+use hovercraft_tls::Certified;
 use hyper::body::Incoming;
 use hyper::header::{self, HeaderName, HeaderValue};
 use hyper::http::request::Parts;
@@ -16,14 +16,14 @@ use r2p2::wire::SessionTerms;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::call::{Body, Budget, Call, idempotency_key, no_content, response};
-use super::caller::Caller;
-use super::connections::Connection;
-use super::events::{self, COMMENT, event, query_parameter};
-use super::health;
-use super::problem::Problem;
-use super::session::{Lifetime, Session};
-use super::state::State;
+use crate::call::{Body, Budget, Call, idempotency_key, no_content, response};
+use crate::caller::Caller;
+use crate::connections::Connection;
+use crate::events::{self, COMMENT, event, query_parameter};
+use crate::health;
+use crate::problem::Problem;
+use crate::session::{Lifetime, Session};
+use crate::state::State;
 
 /// Expiry time of a cluster session whose HTTP caller has chosen none. It also applies to the
 /// session that the server opens for a stream of server-sent events.
@@ -36,17 +36,17 @@ type Handled = Result<Response<Body>, Problem>;
 
 /// A connection, and what is known about its other end.
 #[derive(Debug)]
-pub(super) struct Peer {
-    pub(super) connection: Connection,
+pub(crate) struct Peer {
+    pub(crate) connection: Connection,
     /// Local IP address at which the server has accepted the connection.
-    pub(super) local: IpAddr,
-    pub(super) tls: Option<Arc<Certified>>,
+    pub(crate) local: IpAddr,
+    pub(crate) tls: Option<Arc<Certified>>,
     /// Whether the connection comes from another user although the server serves only its own user.
-    pub(super) is_other_user: bool,
+    pub(crate) is_other_user: bool,
 }
 
 /// Answers a request.
-pub(super) async fn answer(state: &Arc<State>, peer: &Peer, request: Request<Incoming>) -> Response<Body> {
+pub(crate) async fn answer(state: &Arc<State>, peer: &Peer, request: Request<Incoming>) -> Response<Body> {
     let (head, body) = request.into_parts();
     let (reply, origin) = if let Some(reply) = health::answer(state, &head).await {
         (reply, None)

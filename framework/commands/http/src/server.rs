@@ -8,12 +8,12 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use crate::tls::Tls;
 use hovercraft_commands::AnyApp;
 use hovercraft_platform::network::{is_own_connection, limit_unsent_bytes, limit_write_stalls};
 use hovercraft_platform::process::raise_open_files;
 use hovercraft_runtime::client::ClientOptions;
 use hovercraft_runtime::keys::KeySource;
+use hovercraft_tls::Tls;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};
@@ -23,12 +23,12 @@ use tokio::runtime::Runtime;
 use tokio::sync::{Notify, watch};
 use tokio_rustls::TlsAcceptor;
 
-use super::caller::Caller;
-use super::limits::Limits;
-use super::routes::{Peer, answer};
-use super::sites::Sites;
-use super::state::State;
-use super::tokens::Tokens;
+use crate::caller::Caller;
+use crate::limits::Limits;
+use crate::routes::{Peer, answer};
+use crate::sites::Sites;
+use crate::state::State;
+use crate::tokens::Tokens;
 
 /// Time in which a client must send the header of its next request. Then the connection is closed.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
@@ -50,22 +50,22 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
 /// The callers that a server admits, and how it protects their connections.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Access {
+pub(crate) struct Access {
     /// Path of the file that maps each HTTP bearer token to the key file used for that caller's
     /// requests to the cluster. If `None`, the server authenticates to the cluster with its own
     /// key.
-    pub(super) tokens: Option<PathBuf>,
+    pub(crate) tokens: Option<PathBuf>,
     /// Whether only processes of this user and of root are served, which needs a loopback address.
-    pub(super) is_private: bool,
+    pub(crate) is_private: bool,
     /// Files of the certificate chain and of its private key, for TLS.
-    pub(super) tls: Option<(PathBuf, PathBuf)>,
+    pub(crate) tls: Option<(PathBuf, PathBuf)>,
     /// Additional host names under which callers may reach the server, and the origins of the web
     /// pages that may use it.
-    pub(super) sites: Sites,
+    pub(crate) sites: Sites,
 }
 
 /// An HTTP server with its threads and its clients of the cluster.
-pub(super) struct Server {
+pub(crate) struct Server {
     state: Arc<State>,
     tls: Option<Tls>,
     is_private: bool,
@@ -85,7 +85,7 @@ impl Server {
     /// # Errors
     /// A sentence about the file that cannot be used, or about the threads or the client that
     /// cannot be created.
-    pub(super) fn new(app: &'static AnyApp, options: ClientOptions, access: Access) -> Result<Self, String> {
+    pub(crate) fn new(app: &'static AnyApp, options: ClientOptions, access: Access) -> Result<Self, String> {
         if access.tokens.is_some() && options.keys == KeySource::Insecure {
             return Err(
                 "tokens stand for client keys, but this cluster has `insecure = true` and checks no key".to_owned()
@@ -104,7 +104,7 @@ impl Server {
     }
 
     /// Returns a function with which any thread ends [`run`](Self::run).
-    pub(super) fn stopper(&self) -> impl Fn() + Send + use<> {
+    pub(crate) fn stopper(&self) -> impl Fn() + Send + use<> {
         let stop = Arc::clone(&self.stop);
         move || stop.notify_one()
     }
@@ -114,7 +114,7 @@ impl Server {
     ///
     /// # Errors
     /// The system cannot watch the listener.
-    pub(super) fn run(self, listener: std::net::TcpListener) -> io::Result<()> {
+    pub(crate) fn run(self, listener: std::net::TcpListener) -> io::Result<()> {
         let Self { state, mut tls, is_private, stop, runtime } = self;
         listener.set_nonblocking(true)?;
         runtime.block_on(async {

@@ -7,23 +7,23 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crate::client::{AsyncClient, Subscription};
 use bytes::Bytes;
 use hovercraft_commands::any_app::Codec;
 use hovercraft_runtime::client::{ActsFor, ClientOptions, Event, Frontend, LastError};
+use hovercraft_tokio::{AsyncClient, Subscription};
 use hyper::StatusCode;
 use serde_json::json;
 use tokio::sync::{oneshot, watch};
 use tokio::time::Instant;
 
-use super::backlog::Backlog;
-use super::call::Call;
-use super::caller::Caller;
-use super::events::event;
-use super::limits::Slot;
-use super::lock;
-use super::problem::{Executed, Problem};
-use super::state::State;
+use crate::backlog::Backlog;
+use crate::call::Call;
+use crate::caller::Caller;
+use crate::events::event;
+use crate::limits::Slot;
+use crate::lock;
+use crate::problem::{Executed, Problem};
+use crate::state::State;
 
 /// Bytes of messages after which a session's task yields, so that its event stream can write. A
 /// burst of messages would otherwise overflow the backlog before even a fast stream gets to run.
@@ -31,7 +31,7 @@ const BURST_BYTES: usize = 4 << 20;
 
 /// What a caller must do to keep its session alive.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Lifetime {
+pub(crate) enum Lifetime {
     /// The session lasts as long as the HTTP caller keeps sending requests. It ends if no request
     /// arrives within the session's expiry time.
     Requests,
@@ -42,7 +42,7 @@ pub(super) enum Lifetime {
 
 /// Reason why a session or a stream has ended.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum End {
+pub(crate) enum End {
     /// The caller has closed the session.
     Closed,
     /// The caller has not kept the session alive: it sent no request in time, or its connection
@@ -78,7 +78,7 @@ impl End {
 
     /// Returns the encoded server-sent event `end`, which tells the HTTP caller why its event
     /// stream ends.
-    pub(super) fn event(self) -> Bytes {
+    pub(crate) fn event(self) -> Bytes {
         let (reason, detail) = self.explain();
         event("end", None, json!({ "reason": reason, "detail": detail }).to_string().as_bytes()).into()
     }
@@ -107,7 +107,7 @@ struct Progress {
 
 /// The session of one caller.
 #[derive(Debug)]
-pub(super) struct Session {
+pub(crate) struct Session {
     client: AsyncClient<Bytes>,
     caller: Caller,
     expiry: Duration,
@@ -126,11 +126,11 @@ pub(super) struct Session {
 /// A guard that ends its session when the guard is dropped. That happens, for example, when an HTTP
 /// request is cancelled because its caller has disconnected.
 #[derive(Debug)]
-pub(super) struct Held(Arc<Session>);
+pub(crate) struct Held(Arc<Session>);
 
 /// The position of a stream in the events of its session.
 #[derive(Debug)]
-pub(super) struct Reader {
+pub(crate) struct Reader {
     progress: watch::Receiver<Progress>,
     number: u64,
     /// Id of the last event that the stream has delivered.
@@ -139,7 +139,7 @@ pub(super) struct Reader {
 
 impl Session {
     /// Opens a session in the cluster.
-    pub(super) async fn open(
+    pub(crate) async fn open(
         state: &State,
         caller: &Caller,
         (lifetime, expiry): (Lifetime, Duration),
@@ -255,17 +255,17 @@ impl Session {
     }
 
     /// Records that the caller has just been active, which postpones the session's expiry.
-    pub(super) fn hear(&self) {
+    pub(crate) fn hear(&self) {
         *lock(&self.heard) = Instant::now();
     }
 
     /// Whether a caller has the key with which the session was opened.
-    pub(super) fn belongs_to(&self, caller: &Caller) -> bool {
+    pub(crate) fn belongs_to(&self, caller: &Caller) -> bool {
         self.caller.key() == caller.key()
     }
 
     /// Sends a request in this session.
-    pub(super) async fn call(&self, call: &Call) -> Result<Bytes, Problem> {
+    pub(crate) async fn call(&self, call: &Call) -> Result<Bytes, Problem> {
         self.check_open()?;
         *lock(&self.codec) = call.codec();
         tokio::select! {
@@ -277,7 +277,7 @@ impl Session {
 
     /// Renews the session. Succeeds only if the cluster confirms the renewal, because the caller
     /// will assume that the session lasts for another full expiry period.
-    pub(super) async fn keep_alive(&self) -> Result<(), Problem> {
+    pub(crate) async fn keep_alive(&self) -> Result<(), Problem> {
         self.check_open()?;
         let is_confirmed = tokio::select! {
             is_confirmed = self.client.renew() => is_confirmed,
@@ -288,7 +288,7 @@ impl Session {
     }
 
     /// Closes the session for its caller, and waits until the cluster has confirmed that.
-    pub(super) async fn close(&self) -> Result<(), Problem> {
+    pub(crate) async fn close(&self) -> Result<(), Problem> {
         match self.end(End::Closed) {
             End::Closed => {}
             other => return Err(other.problem()),
@@ -302,7 +302,7 @@ impl Session {
 
     /// Starts a stream of the session's events after the id `last`. Any earlier stream ends,
     /// because its connection may have broken unnoticed.
-    pub(super) fn read_after(&self, last: u64) -> Result<Reader, Problem> {
+    pub(crate) fn read_after(&self, last: u64) -> Result<Reader, Problem> {
         let newest = self.progress.borrow().backlog.newest();
         if last > newest {
             return Err(Problem::invalid(format!(
@@ -319,7 +319,7 @@ impl Session {
     }
 
     /// Completes when the session has ended.
-    pub(super) async fn ended(&self) -> End {
+    pub(crate) async fn ended(&self) -> End {
         self.wait(|progress| progress.end).await
     }
 
@@ -341,7 +341,7 @@ impl Session {
 }
 
 impl Held {
-    pub(super) const fn session(&self) -> &Arc<Session> {
+    pub(crate) const fn session(&self) -> &Arc<Session> {
         &self.0
     }
 }
@@ -354,7 +354,7 @@ impl Drop for Held {
 
 impl Reader {
     /// Returns the next event, or why the stream ends. A dropped future loses no event.
-    pub(super) async fn next(&mut self) -> Result<Bytes, End> {
+    pub(crate) async fn next(&mut self) -> Result<Bytes, End> {
         let mut is_over = false;
         loop {
             {

@@ -5,21 +5,21 @@ use std::sync::{Arc, Mutex};
 
 use hyper::StatusCode;
 
-use super::caller::Caller;
-use super::lock;
-use super::problem::Problem;
-use super::secret::{self, Fingerprint};
-use super::session::{Held, Session};
+use crate::caller::Caller;
+use crate::lock;
+use crate::problem::Problem;
+use crate::secret::{self, Fingerprint};
+use crate::session::{Held, Session};
 
 /// The sessions that callers have opened with `POST /sessions`, by the hash of the secret that
 /// names each.
 #[derive(Debug, Default)]
-pub(super) struct Sessions(Arc<Mutex<BTreeMap<Fingerprint, Held>>>);
+pub(crate) struct Sessions(Arc<Mutex<BTreeMap<Fingerprint, Held>>>);
 
 impl Sessions {
     /// Stores a session until it ends. Returns a new random secret, by which the HTTP caller refers
     /// to the session.
-    pub(super) fn insert(&self, held: Held) -> String {
+    pub(crate) fn insert(&self, held: Held) -> String {
         let secret = secret::draw();
         let (name, session, table) = (Fingerprint::of(&secret), Arc::clone(held.session()), Arc::clone(&self.0));
         lock(&table).insert(name, held);
@@ -32,7 +32,7 @@ impl Sessions {
 
     /// Finds the session with this secret, if it belongs to the caller. A successful lookup
     /// postpones the session's expiry.
-    pub(super) fn find(&self, secret: &str, caller: &Caller) -> Result<Arc<Session>, Problem> {
+    pub(crate) fn find(&self, secret: &str, caller: &Caller) -> Result<Arc<Session>, Problem> {
         let session = lock(&self.0).get(&Fingerprint::of(secret)).map(|held| Arc::clone(held.session()));
         session.filter(|session| session.belongs_to(caller)).inspect(|session| session.hear()).ok_or_else(|| {
             let detail = "the session has ended, or belongs to another server or another client key; open a new one";

@@ -3,17 +3,17 @@
 
 use std::net::IpAddr;
 
-use crate::tls::Certified;
+use hovercraft_tls::Certified;
 use hyper::header::{HOST, HeaderValue, ORIGIN};
 use hyper::http::request::Parts;
 use hyper::http::uri::Authority;
 
-use super::problem::Problem;
+use crate::problem::Problem;
 
 /// The host names under which the HTTP server may be addressed, and the origins of the web pages
 /// that may send it requests.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Sites {
+pub(crate) struct Sites {
     hosts: Vec<String>,
     origins: Vec<String>,
 }
@@ -24,7 +24,7 @@ impl Sites {
     ///
     /// # Errors
     /// A sentence about the first host name or origin that is malformed.
-    pub(super) fn new(hosts: &[String], origins: &[String]) -> Result<Self, String> {
+    pub(crate) fn new(hosts: &[String], origins: &[String]) -> Result<Self, String> {
         let host = |host: &String| {
             name_of(host).ok_or_else(|| format!("`{host}` is no host name; write it as in api.example.com"))
         };
@@ -39,7 +39,7 @@ impl Sites {
     /// Refuses a request for an unknown host name, or from a web page that is not permitted.
     /// Returns the origin of the page, if any, which may then read the response. `local` is the
     /// address at which the request has arrived.
-    pub(super) fn check(
+    pub(crate) fn check(
         &self,
         request: &Parts,
         local: IpAddr,

@@ -3,40 +3,40 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock};
 
-use crate::client::AsyncClient;
 use bytes::Bytes;
 use hovercraft_commands::AnyApp;
 use hovercraft_runtime::client::{ActsFor, ClientOptions, ConnectError};
 use hovercraft_runtime::keys::KeySource;
+use hovercraft_tokio::AsyncClient;
 use hyper::HeaderMap;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 
-use super::backlog::Backlogs;
-use super::caller::{Caller, KeyFile};
-use super::connections::Connections;
-use super::health::Readiness;
-use super::limits::{BODY_BYTES_MAX, Limits, MESSAGE_BYTES_MAX, Slots};
-use super::lock;
-use super::openapi;
-use super::problem::Problem;
-use super::sessions::Sessions;
-use super::sites::Sites;
-use super::tokens::Tokens;
+use crate::backlog::Backlogs;
+use crate::caller::{Caller, KeyFile};
+use crate::connections::Connections;
+use crate::health::Readiness;
+use crate::limits::{BODY_BYTES_MAX, Limits, MESSAGE_BYTES_MAX, Slots};
+use crate::lock;
+use crate::openapi;
+use crate::problem::Problem;
+use crate::sessions::Sessions;
+use crate::sites::Sites;
+use crate::tokens::Tokens;
 
 /// The HTTP server's separate limits on concurrent work, such as connections, calls to the service
 /// and event streams.
 #[derive(Debug)]
-pub(super) struct Room {
-    pub(super) connections: Arc<Connections>,
-    pub(super) calls: Arc<Slots>,
-    pub(super) streams: Arc<Slots>,
-    pub(super) sessions: Arc<Slots>,
-    pub(super) bodies: Arc<Slots>,
-    pub(super) backlogs: Arc<Backlogs>,
+pub(crate) struct Room {
+    pub(crate) connections: Arc<Connections>,
+    pub(crate) calls: Arc<Slots>,
+    pub(crate) streams: Arc<Slots>,
+    pub(crate) sessions: Arc<Slots>,
+    pub(crate) bodies: Arc<Slots>,
+    pub(crate) backlogs: Arc<Backlogs>,
 }
 
-pub(super) struct State {
+pub(crate) struct State {
     app: &'static AnyApp,
     options: ClientOptions,
     sites: Sites,
@@ -54,7 +54,7 @@ pub(super) struct State {
 }
 
 impl State {
-    pub(super) fn new(
+    pub(crate) fn new(
         app: &'static AnyApp,
         options: ClientOptions,
         sites: Sites,
@@ -85,60 +85,60 @@ impl State {
         }
     }
 
-    pub(super) const fn app(&self) -> &'static AnyApp {
+    pub(crate) const fn app(&self) -> &'static AnyApp {
         self.app
     }
 
-    pub(super) const fn sites(&self) -> &Sites {
+    pub(crate) const fn sites(&self) -> &Sites {
         &self.sites
     }
 
-    pub(super) const fn sessions(&self) -> &Sessions {
+    pub(crate) const fn sessions(&self) -> &Sessions {
         &self.sessions
     }
 
-    pub(super) const fn room(&self) -> &Room {
+    pub(crate) const fn room(&self) -> &Room {
         &self.room
     }
 
-    pub(super) const fn readiness(&self) -> &Readiness {
+    pub(crate) const fn readiness(&self) -> &Readiness {
         &self.readiness
     }
 
     /// Returns a caller for each key with which this server acts, in a stable order.
-    pub(super) fn one_caller_per_key(&self) -> Vec<Caller> {
+    pub(crate) fn one_caller_per_key(&self) -> Vec<Caller> {
         self.tokens.as_ref().map_or_else(|| vec![Caller::default()], |tokens| lock(tokens).one_caller_per_key())
     }
 
-    pub(super) const fn has_tokens(&self) -> bool {
+    pub(crate) const fn has_tokens(&self) -> bool {
         self.tokens.is_some()
     }
 
     /// Maximum length of an encoded request in bytes.
-    pub(super) const fn request_max(&self) -> usize {
+    pub(crate) const fn request_max(&self) -> usize {
         self.options.request_max
     }
 
     /// Returns the body of `GET /openapi.json`.
-    pub(super) fn description(&self) -> Bytes {
+    pub(crate) fn description(&self) -> Bytes {
         self.description
             .get_or_init(|| format!("{:#}\n", openapi::describe(self.app, self.has_tokens())).into())
             .clone()
     }
 
     /// Returns the sender of a request with these headers.
-    pub(super) fn authenticate(&self, headers: &HeaderMap) -> Result<Caller, Problem> {
+    pub(crate) fn authenticate(&self, headers: &HeaderMap) -> Result<Caller, Problem> {
         self.tokens.as_ref().map_or_else(|| Ok(Caller::default()), |tokens| lock(tokens).authenticate(headers))
     }
 
     /// Whether the bearer token of an already authenticated `caller` is still valid. Always true on
     /// a server without tokens.
-    pub(super) fn admits(&self, caller: &Caller) -> bool {
+    pub(crate) fn admits(&self, caller: &Caller) -> bool {
         self.tokens.as_ref().is_none_or(|tokens| lock(tokens).admits(caller))
     }
 
     /// Options of a client with the key of this caller. The nodes enforce the rights of that key.
-    pub(super) fn options_for(&self, caller: &Caller) -> ClientOptions {
+    pub(crate) fn options_for(&self, caller: &Caller) -> ClientOptions {
         let mut options = self.options.clone();
         if let Some(key) = caller.key() {
             options.keys = KeySource::File(key.to_path_buf());
@@ -148,7 +148,7 @@ impl State {
 
     /// Returns the client for this caller's calls outside sessions. All callers with the same key
     /// file share it, so the service sees no client identity in these calls.
-    pub(super) fn shared_client(&self, caller: &Caller) -> Result<AsyncClient<Bytes>, ConnectError> {
+    pub(crate) fn shared_client(&self, caller: &Caller) -> Result<AsyncClient<Bytes>, ConnectError> {
         let mut clients = lock(&self.clients);
         if let Some(client) = clients.get(caller.key()) {
             return Ok(client.clone());
@@ -162,7 +162,7 @@ impl State {
     }
 
     /// Returns the body of `GET /limits`: each limit of the server, and how much of it is in use.
-    pub(super) fn report(&self) -> Value {
+    pub(crate) fn report(&self) -> Value {
         let Room { connections, calls, streams, sessions, bodies, backlogs } = &self.room;
         json!({
             "connections": connections.report(),
@@ -176,12 +176,12 @@ impl State {
 
     /// Returns a watch receiver whose value changes when the HTTP server begins to shut down. The
     /// shutdown waits until this receiver has been dropped.
-    pub(super) fn stopping(&self) -> watch::Receiver<bool> {
+    pub(crate) fn stopping(&self) -> watch::Receiver<bool> {
         self.stopping.subscribe()
     }
 
     /// Ends all connections and sessions, and waits for that.
-    pub(super) async fn stop(&self) {
+    pub(crate) async fn stop(&self) {
         self.stopping.send_replace(true);
         self.stopping.closed().await;
         let clients = std::mem::take(&mut *lock(&self.clients));

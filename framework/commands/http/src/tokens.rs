@@ -9,9 +9,9 @@ use hovercraft_runtime::keys::KeySource;
 use hyper::header::AUTHORIZATION;
 use hyper::{HeaderMap, StatusCode};
 
-use super::caller::Caller;
-use super::problem::Problem;
-use super::secret::Fingerprint;
+use crate::caller::Caller;
+use crate::problem::Problem;
+use crate::secret::Fingerprint;
 
 /// Minimum length of a bearer token in bytes. The server does not limit the rate of guesses, so a
 /// token has to be long.
@@ -23,7 +23,7 @@ type Table = BTreeMap<Fingerprint, Arc<Path>>;
 
 /// The file that lists the valid HTTP bearer tokens. It is reloaded when it changes.
 #[derive(Debug)]
-pub(super) struct Tokens {
+pub(crate) struct Tokens {
     file: FileWatch,
     keys_max: usize,
     /// The valid tokens, or `None` while the file is unusable. The old tokens do not count then,
@@ -34,7 +34,7 @@ pub(super) struct Tokens {
 impl Tokens {
     /// Reads the file of tokens, and checks that each key file that it names can be loaded. It may
     /// name at most `keys_max` key files.
-    pub(super) fn load(path: &Path, keys_max: usize) -> Result<Self, String> {
+    pub(crate) fn load(path: &Path, keys_max: usize) -> Result<Self, String> {
         let file = FileWatch::new(path);
         let table = read(path, keys_max)?;
         for key in table.values() {
@@ -44,7 +44,7 @@ impl Tokens {
     }
 
     /// Returns the caller whose token is in these headers.
-    pub(super) fn authenticate(&mut self, headers: &HeaderMap) -> Result<Caller, Problem> {
+    pub(crate) fn authenticate(&mut self, headers: &HeaderMap) -> Result<Caller, Problem> {
         let unauthorized = |detail| Problem::new(StatusCode::UNAUTHORIZED, "no valid token", detail);
         let credentials = headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok()?.split_once(' '));
         let Some((_, token)) = credentials.filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer")) else {
@@ -59,18 +59,18 @@ impl Tokens {
     }
 
     /// Whether the bearer token of `caller` is still valid, and still maps to the same key file.
-    pub(super) fn admits(&mut self, caller: &Caller) -> bool {
+    pub(crate) fn admits(&mut self, caller: &Caller) -> bool {
         let key = caller.token().and_then(|token| self.table()?.get(&token));
         key.is_some() && key == caller.key().as_ref()
     }
 
     /// Whether any valid bearer token maps to the key file `key`.
-    pub(super) fn names(&self, key: &Path) -> bool {
+    pub(crate) fn names(&self, key: &Path) -> bool {
         self.table.iter().flat_map(Table::values).any(|named| **named == *key)
     }
 
     /// Returns a caller for each key file, in the order of their paths.
-    pub(super) fn one_caller_per_key(&mut self) -> Vec<Caller> {
+    pub(crate) fn one_caller_per_key(&mut self) -> Vec<Caller> {
         let by_key: BTreeMap<_, _> = self.table().into_iter().flatten().map(|(token, key)| (key, *token)).collect();
         by_key.into_iter().map(|(key, token)| Caller::with_token(token, Arc::clone(key))).collect()
     }

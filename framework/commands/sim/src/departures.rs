@@ -7,7 +7,7 @@ use simulator::swarm::{Case, Overrides};
 
 /// Options that select one run.
 #[derive(clap::Args, Debug)]
-pub(super) struct CaseArgs {
+pub(crate) struct CaseArgs {
     /// Seed of the run, decimal or hexadecimal (0x1f).
     #[arg(long, value_parser = parse_seed)]
     seed: u64,
@@ -22,7 +22,7 @@ pub(super) struct CaseArgs {
 impl CaseArgs {
     /// Returns the selected run. Also activates its mutation (a deliberate bug in the protocol), if
     /// any, for this thread.
-    pub(super) fn case(&self, simulation: &Simulation) -> Result<Case, Failure> {
+    pub(crate) fn case(&self, simulation: &Simulation) -> Result<Case, Failure> {
         #[cfg(feature = "mutations")]
         hovercraft_core::mutation::set(self.mutation);
         Ok(Case { seed: self.seed, overrides: self.departures.overrides(simulation)? })
@@ -31,7 +31,7 @@ impl CaseArgs {
 
 /// Options that change what the seeds draw.
 #[derive(clap::Args, Debug)]
-pub(super) struct OverrideArgs {
+pub(crate) struct OverrideArgs {
     /// Use this mode in every run.
     #[arg(long, value_enum)]
     mode: Option<ModeArg>,
@@ -48,7 +48,7 @@ pub(super) struct OverrideArgs {
 }
 
 impl OverrideArgs {
-    pub(super) fn overrides(&self, simulation: &Simulation) -> Result<Overrides, Failure> {
+    pub(crate) fn overrides(&self, simulation: &Simulation) -> Result<Overrides, Failure> {
         let mut overrides = Overrides::default();
         if let Some(mode) = self.mode {
             overrides.set_mode(mode.into());
@@ -71,7 +71,7 @@ impl OverrideArgs {
 }
 
 /// Parses a decimal number, or a hexadecimal one with `0x`.
-pub(super) fn parse_seed(text: &str) -> Result<u64, String> {
+pub(crate) fn parse_seed(text: &str) -> Result<u64, String> {
     let parsed = match text.strip_prefix("0x") {
         Some(digits) => u64::from_str_radix(digits, 16),
         None => text.parse(),
@@ -93,7 +93,7 @@ mod tests {
 
     fn parse(line: &str) -> Result<Case, String> {
         let line = Line::try_parse_from(line.split_whitespace()).map_err(|error| error.to_string())?;
-        line.selection.case(&crate::commands::sim::target::registers()).map_err(|failure| failure.to_string())
+        line.selection.case(&crate::target::registers()).map_err(|failure| failure.to_string())
     }
 
     #[test]

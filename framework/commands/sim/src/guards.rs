@@ -7,13 +7,13 @@ use r2p2::guard::{self, Guard};
 
 /// The number of runs in which each guard has decided.
 #[derive(Debug, Default)]
-pub(super) struct GuardCounts {
+pub(crate) struct GuardCounts {
     by_name: BTreeMap<&'static str, u64>,
 }
 
 impl GuardCounts {
     /// Adds the run that this thread has just finished.
-    pub(super) fn add_run(&mut self) {
+    pub(crate) fn add_run(&mut self) {
         for guard in guard::take_decided() {
             *self.by_name.entry(guard.name()).or_default() += 1;
         }
@@ -27,7 +27,7 @@ impl GuardCounts {
         guards
     }
 
-    pub(super) fn table(&self) -> Table {
+    pub(crate) fn table(&self) -> Table {
         let mut table = Table::new(&["guard", "runs", "location"]);
         for (guard, count) in self.rarest_first() {
             table.row([guard.name().to_owned(), grouped(count), guard.location()]);

@@ -15,6 +15,8 @@
 //! | `report` | output for one run |
 //! | `summary` | output for a swarm |
 
+#![forbid(unsafe_code)]
+
 mod departures;
 #[cfg(feature = "mutations")]
 mod guards;
@@ -33,7 +35,7 @@ use std::process::ExitCode;
 
 use hovercraft_commands::output::Failure;
 
-pub(crate) use self::target::Simulations;
+pub use self::target::Simulations;
 
 /// Simulate whole clusters in virtual time: real node and client code, injected faults, one seed
 /// per run.
@@ -75,7 +77,7 @@ enum Command {
 ///
 /// # Panics
 /// If it is called a second time in this process.
-pub(crate) fn command(simulations: Simulations) -> hovercraft_commands::Command {
+pub fn command(simulations: Simulations) -> hovercraft_commands::Command {
     simulations.install();
     hovercraft_commands::Command::new("sim", |args| run(&args))
 }

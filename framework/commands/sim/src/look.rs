@@ -8,11 +8,11 @@ use simulator::pcap;
 use simulator::recording::Recording;
 use simulator::swarm::{Case, Report};
 
-use super::target::Target;
+use crate::target::Target;
 
 /// Files to write, and their limits.
 #[derive(clap::Args, Debug, Default)]
-pub(super) struct RecordingArgs {
+pub(crate) struct RecordingArgs {
     /// Write an HTML page with a space-time diagram of the run.
     #[arg(long, value_name = "FILE")]
     html: Option<PathBuf>,
@@ -35,12 +35,12 @@ fn parse_count(text: &str) -> Result<usize, String> {
 impl RecordingArgs {
     /// Number of datagrams of the simulated run to record for the `--html` or `--pcap` file. `None`
     /// if neither file was requested.
-    pub(super) fn datagrams(&self) -> Option<usize> {
+    pub(crate) fn datagrams(&self) -> Option<usize> {
         (self.html.is_some() || self.pcap.is_some()).then_some(self.datagrams)
     }
 
     /// Writes the HTML page and the packet capture of a run, if they were requested.
-    pub(super) fn write(
+    pub(crate) fn write(
         &self,
         target: Target<'_>,
         case: &Case,

@@ -11,18 +11,18 @@ use hovercraft_commands::output::{EXIT_FAILED, Failure, grouped, say, tell, tell
 use r2p2_udp::Clock;
 use simulator::swarm::{Case, Explorer, Overrides, Report, Verdict};
 
-use super::departures::{OverrideArgs, parse_seed};
-use super::report::{self, EXIT_UNDECIDED};
-use super::saved::Saved;
-use super::smaller::ShrinkArgs;
-use super::summary::Summary;
-use super::target::{Target, TargetArgs};
+use crate::departures::{OverrideArgs, parse_seed};
+use crate::report::{self, EXIT_UNDECIDED};
+use crate::saved::Saved;
+use crate::smaller::ShrinkArgs;
+use crate::summary::Summary;
+use crate::target::{Target, TargetArgs};
 
 const UNPOISONED: &str = "no thread panics while it holds the lock";
 
 /// Run many simulations on all cores, until one fails.
 #[derive(clap::Args, Debug)]
-pub(super) struct Swarm {
+pub(crate) struct Swarm {
     /// Number of runs, at least 1 [default: 1000; unlimited with --minutes or --hours].
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     runs: Option<u64>,
@@ -71,7 +71,7 @@ impl Swarm {
         self.minutes.or(self.hours)
     }
 
-    pub(super) fn run(&self) -> Result<ExitCode, Failure> {
+    pub(crate) fn run(&self) -> Result<ExitCode, Failure> {
         let target = self.target.target()?;
         let overrides = self.departures.overrides(target.simulation)?;
         let mut swarm_seed = self.seed.unwrap_or_else(rand_seed);

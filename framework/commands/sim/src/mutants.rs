@@ -16,7 +16,7 @@ use simulator::Simulation;
 use simulator::swarm::Case;
 use simulator::swarm::mutants::{self, Hunt};
 
-use super::target::{Target, TargetArgs};
+use crate::target::{Target, TargetArgs};
 
 /// Check that the simulator detects deliberate mistakes in the protocol.
 ///
@@ -24,7 +24,7 @@ use super::target::{Target, TargetArgs};
 /// passes without it. The first run is the one that has found the mutation before. Exit code 0
 /// only if every mutation is detected.
 #[derive(clap::Args, Debug)]
-pub(super) struct Mutants {
+pub(crate) struct Mutants {
     /// Time limit per mutation in seconds, at least 1.
     #[arg(long, default_value_t = 120, value_parser = clap::value_parser!(u32).range(1..))]
     seconds_per_mutant: u32,
@@ -52,7 +52,7 @@ struct Ended {
 }
 
 impl Mutants {
-    pub(super) fn run(&self) -> Result<ExitCode, Failure> {
+    pub(crate) fn run(&self) -> Result<ExitCode, Failure> {
         let target = self.target.target()?;
         let mutations = if self.only.is_empty() { Mutation::ALL.to_vec() } else { self.only.clone() };
         let ended = self.hunt(target.simulation, &mutations);

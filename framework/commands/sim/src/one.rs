@@ -6,15 +6,15 @@ use hovercraft_commands::output::{Failure, say};
 use simulator::swarm::Report;
 use simulator::swarm::shrink::run_again;
 
-use super::departures::CaseArgs;
-use super::look::RecordingArgs;
-use super::report;
-use super::smaller::ShrinkArgs;
-use super::target::TargetArgs;
+use crate::departures::CaseArgs;
+use crate::look::RecordingArgs;
+use crate::report;
+use crate::smaller::ShrinkArgs;
+use crate::target::TargetArgs;
 
 /// Simulate one run.
 #[derive(clap::Args, Debug)]
-pub(super) struct Run {
+pub(crate) struct Run {
     #[command(flatten)]
     selection: CaseArgs,
     #[command(flatten)]
@@ -28,7 +28,7 @@ pub(super) struct Run {
 
 /// Repeat a run, and print its last events.
 #[derive(clap::Args, Debug)]
-pub(super) struct Replay {
+pub(crate) struct Replay {
     #[command(flatten)]
     selection: CaseArgs,
     #[command(flatten)]
@@ -41,7 +41,7 @@ pub(super) struct Replay {
 }
 
 impl Run {
-    pub(super) fn run(&self) -> Result<ExitCode, Failure> {
+    pub(crate) fn run(&self) -> Result<ExitCode, Failure> {
         let target = self.target.target()?;
         let case = self.selection.case(target.simulation)?;
         if !self.json {
@@ -62,7 +62,7 @@ impl Run {
 }
 
 impl Replay {
-    pub(super) fn run(&self) -> Result<ExitCode, Failure> {
+    pub(crate) fn run(&self) -> Result<ExitCode, Failure> {
         let target = self.target.target()?;
         let case = self.selection.case(target.simulation)?;
         if !self.json {

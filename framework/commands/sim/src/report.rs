@@ -8,7 +8,7 @@ use serde_json::{Map, Value, json};
 use simulator::swarm::shrink::Shrunk;
 use simulator::swarm::{Case, Report, Verdict, faults};
 
-use super::target::Target;
+use crate::target::Target;
 
 /// Exit code for a simulated run that violated an invariant.
 const EXIT_SAFETY: u8 = 1;
@@ -17,12 +17,12 @@ const EXIT_LIVENESS: u8 = 3;
 /// Exit code for a simulated run that panicked.
 const EXIT_PANIC: u8 = 4;
 /// Exit code for a simulated run whose history of operations was too complex to check.
-pub(super) const EXIT_UNDECIDED: u8 = 5;
+pub(crate) const EXIT_UNDECIDED: u8 = 5;
 
 /// Number of last events that are printed.
 const RECENT: usize = 30;
 
-pub(super) fn exit_code(verdict: &Verdict) -> ExitCode {
+pub(crate) fn exit_code(verdict: &Verdict) -> ExitCode {
     ExitCode::from(match verdict {
         Verdict::Clean => 0,
         Verdict::Safety(_) => EXIT_SAFETY,
@@ -34,7 +34,7 @@ pub(super) fn exit_code(verdict: &Verdict) -> ExitCode {
 
 /// Prints the result of a simulation run. Also prints the run's last events if `recent` is set, or
 /// if the run failed or is undecided.
-pub(super) fn tell(target: Target<'_>, case: &Case, report: &Report, recent: bool) {
+pub(crate) fn tell(target: Target<'_>, case: &Case, report: &Report, recent: bool) {
     if recent || report.verdict != Verdict::Clean {
         say(format!("last events (the run took {:.3} ms of virtual time):", report.time.as_secs_f64() * 1e3));
         for line in &report.recent[report.recent.len().saturating_sub(RECENT)..] {
@@ -60,7 +60,7 @@ pub(super) fn tell(target: Target<'_>, case: &Case, report: &Report, recent: boo
 }
 
 /// Prints the smallest run that fails in the same way.
-pub(super) fn tell_shrunk(target: Target<'_>, case: &Case, shrunk: &Shrunk) {
+pub(crate) fn tell_shrunk(target: Target<'_>, case: &Case, shrunk: &Shrunk) {
     let (before, after) = (case.options(), shrunk.case.options());
     let Shrunk { report, tried, complete, .. } = shrunk;
     if shrunk.case == *case {
@@ -89,7 +89,7 @@ pub(super) fn tell_shrunk(target: Target<'_>, case: &Case, shrunk: &Shrunk) {
     say(format!("replay with: {}", target.replay_command(&shrunk.case)));
 }
 
-pub(super) fn to_json(target: Target<'_>, case: &Case, report: &Report, shrunk: Option<&Shrunk>) -> Value {
+pub(crate) fn to_json(target: Target<'_>, case: &Case, report: &Report, shrunk: Option<&Shrunk>) -> Value {
     let detail = (report.verdict != Verdict::Clean).then(|| report.verdict.to_string());
     json!({
         "seed": report.seed,
@@ -116,7 +116,7 @@ pub(super) fn to_json(target: Target<'_>, case: &Case, report: &Report, shrunk: 
 }
 
 /// Number of injected faults of each kind.
-pub(super) fn injected_faults(report: &Report) -> [(&'static str, u64); 18] {
+pub(crate) fn injected_faults(report: &Report) -> [(&'static str, u64); 18] {
     let faults = &report.faults;
     [
         ("datagrams lost", faults.lost),
@@ -148,7 +148,7 @@ mod tests {
 
     #[test]
     fn the_json_has_verdict_and_trace() {
-        let registers = crate::commands::sim::target::registers();
+        let registers = crate::target::registers();
         let report = registers.run(&Case::of(swarm::seed_of(1, 2)));
         let json = to_json(Target::new(&registers), &Case::of(report.seed), &report, None);
         assert_eq!(json["verdict"], "clean");

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use simulator::swarm::{Case, Overrides, Report};
 
-use super::target::Target;
+use crate::target::Target;
 
 /// Maximum number of failed runs in the file. Further ones are only counted.
 const FAILED_MAX: usize = 1_000;
@@ -17,7 +17,7 @@ const FAILED_MAX: usize = 1_000;
 /// Progress and failures of a swarm (a series of simulated runs), saved in a file so that it can be
 /// resumed.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub(super) struct Saved {
+pub(crate) struct Saved {
     #[serde(skip)]
     path: PathBuf,
     seed: u64,
@@ -34,7 +34,7 @@ pub(super) struct Saved {
 impl Saved {
     /// Reads the saved progress of a long series of simulated runs from `path`. Starts a new series
     /// if the file does not exist.
-    pub(super) fn open(path: &Path, seed: Option<u64>, overrides: &Overrides, new_seed: u64) -> Result<Self, Failure> {
+    pub(crate) fn open(path: &Path, seed: Option<u64>, overrides: &Overrides, new_seed: u64) -> Result<Self, Failure> {
         let (path, overrides) = (path.to_owned(), overrides.to_string());
         let shown = path.display().to_string();
         let text = match hovercraft_runtime::trusted::read_to_string(&path) {
@@ -55,22 +55,22 @@ impl Saved {
         Ok(saved)
     }
 
-    pub(super) fn seed(&self) -> u64 {
+    pub(crate) fn seed(&self) -> u64 {
         self.seed
     }
 
     /// Number of the first simulation run that has not ended, from which an interrupted series of
     /// runs continues.
-    pub(super) fn next(&self) -> u64 {
+    pub(crate) fn next(&self) -> u64 {
         self.next
     }
 
-    pub(super) fn failed_count(&self) -> u64 {
+    pub(crate) fn failed_count(&self) -> u64 {
         self.failed_count
     }
 
     /// Notes the end of a run. A failed run is saved at once.
-    pub(super) fn ended(
+    pub(crate) fn ended(
         &mut self,
         target: Target<'_>,
         number: u64,
@@ -98,7 +98,7 @@ impl Saved {
     }
 
     /// Replaces the file. If that is interrupted, the old file stays.
-    pub(super) fn save(&self) -> Result<(), Failure> {
+    pub(crate) fn save(&self) -> Result<(), Failure> {
         let json = json!(self);
         let part = self.path.with_extension("part");
         let written = hovercraft_runtime::trusted::write(&part, format!("{json:#}\n"))
@@ -117,7 +117,7 @@ mod tests {
     fn a_swarm_continues_where_it_ended_and_keeps_failed_runs() {
         let path = std::env::temp_dir().join(format!("hovercraft-swarm-{}.json", std::process::id()));
         let none = Overrides::default();
-        let registers = crate::commands::sim::target::registers();
+        let registers = crate::target::registers();
         let target = Target::new(&registers);
         let mut saved = Saved::open(&path, None, &none, 7).expect("the file is new");
         let case = Case::of(3);

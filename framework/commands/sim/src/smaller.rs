@@ -9,14 +9,14 @@ use r2p2_udp::Clock;
 use simulator::swarm::shrink::{Shrunk, shrink_simulation};
 use simulator::swarm::{Case, Report};
 
-use super::target::Target;
+use crate::target::Target;
 
 /// Maximum number of simulation runs that are tried while shrinking a failed run to a smaller one.
 const RUNS_MAX: u64 = 2_000;
 
 /// Options of the reduction.
 #[derive(clap::Args, Debug)]
-pub(super) struct ShrinkArgs {
+pub(crate) struct ShrinkArgs {
     /// Do not reduce a failed run to a smaller one with the same failure.
     #[arg(long)]
     no_shrink: bool,
@@ -28,7 +28,7 @@ pub(super) struct ShrinkArgs {
 impl ShrinkArgs {
     /// Returns the smallest run with the same failure that a limited search finds. `None` if the
     /// run did not fail, or with `--no-shrink`.
-    pub(super) fn of(&self, target: Target<'_>, case: &Case, report: &Report, silent: bool) -> Option<Shrunk> {
+    pub(crate) fn of(&self, target: Target<'_>, case: &Case, report: &Report, silent: bool) -> Option<Shrunk> {
         if self.no_shrink || !report.has_failed() {
             return None;
         }

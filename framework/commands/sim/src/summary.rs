@@ -11,17 +11,17 @@ use simulator::flight::KINDS;
 use simulator::swarm::Report;
 use simulator::swarm::coverage::STATES;
 
-use super::report;
+use crate::report;
 
 /// Totals over the runs of a swarm (a series of simulated runs).
 #[derive(Debug, Default)]
-pub(super) struct Summary {
-    pub(super) runs: u64,
-    pub(super) failed: u64,
-    pub(super) delivered: u64,
+pub(crate) struct Summary {
+    pub(crate) runs: u64,
+    pub(crate) failed: u64,
+    pub(crate) delivered: u64,
     operations: u64,
     answered: u64,
-    pub(super) virtual_time: Duration,
+    pub(crate) virtual_time: Duration,
     modes: BTreeMap<&'static str, u64>,
     /// Number of injected faults, by kind of fault.
     faults: BTreeMap<&'static str, Count>,
@@ -32,10 +32,10 @@ pub(super) struct Summary {
     /// Time without replies after the death of each leader.
     failovers: Vec<Duration>,
     /// Seeds of runs whose history was too complex to check.
-    pub(super) undecided: Vec<u64>,
-    pub(super) exercised: Exercised,
+    pub(crate) undecided: Vec<u64>,
+    pub(crate) exercised: Exercised,
     #[cfg(feature = "mutations")]
-    pub(super) guards: super::guards::GuardCounts,
+    pub(crate) guards: crate::guards::GuardCounts,
 }
 
 /// Number of occurrences, and number of runs with at least one.
@@ -64,7 +64,7 @@ const FATES: [&str; 5] = ["delivered", "reordered", "lost", "duplicated", "corru
 
 impl Summary {
     /// Adds the run that this thread has just finished.
-    pub(super) fn add(&mut self, report: &Report) {
+    pub(crate) fn add(&mut self, report: &Report) {
         #[cfg(feature = "mutations")]
         self.guards.add_run();
         self.runs += 1;
@@ -93,7 +93,7 @@ impl Summary {
 
     /// Number of failovers, and percentiles of the time until clients got replies again. `None`
     /// without failovers.
-    pub(super) fn failovers(&self) -> Option<(usize, [(&'static str, Duration); 4])> {
+    pub(crate) fn failovers(&self) -> Option<(usize, [(&'static str, Duration); 4])> {
         let mut gaps = self.failovers.clone();
         gaps.sort_unstable();
         let last = gaps.len().checked_sub(1)?;
@@ -102,7 +102,7 @@ impl Summary {
     }
 
     /// Tables of injected faults, messages and reached states.
-    pub(super) fn tables(&self) -> [Table; 3] {
+    pub(crate) fn tables(&self) -> [Table; 3] {
         let mut faults = Table::new(&["injected fault", "total", "runs"]);
         for (name, count) in &self.faults {
             faults.row([(*name).to_owned()].into_iter().chain(count.cells()));
@@ -125,7 +125,7 @@ impl Summary {
         [faults, messages, states]
     }
 
-    pub(super) fn to_json(&self, swarm_seed: u64) -> Value {
+    pub(crate) fn to_json(&self, swarm_seed: u64) -> Value {
         let by_fate = |counts: [Count; 5]| FATES.into_iter().zip(counts).collect::<BTreeMap<_, _>>();
         let messages: BTreeMap<_, _> = self.messages.iter().map(|(kind, counts)| (kind, by_fate(*counts))).collect();
         json!({
@@ -158,8 +158,8 @@ mod tests {
     #[test]
     fn totals_include_every_run() {
         let seed = (0..).map(|number| swarm::seed_of(1, number)).find(|seed| swarm::Options::draw(*seed).nodes >= 3);
-        let report = crate::commands::sim::target::registers()
-            .run(&swarm::Case::of(seed.expect("some seed draws three nodes or more")));
+        let report =
+            crate::target::registers().run(&swarm::Case::of(seed.expect("some seed draws three nodes or more")));
         let mut summary = Summary::default();
         summary.add(&report);
         summary.add(&report);

@@ -11,11 +11,11 @@ use simulator::swarm::Case;
 
 /// The simulations of a program.
 #[derive(Default)]
-pub(crate) struct Simulations {
+pub struct Simulations {
     /// The simulation that `sim` runs without `--app`. With `None` it is that of the first service.
-    pub(crate) default: Option<Simulation>,
+    pub default: Option<Simulation>,
     /// Names of services, each with its simulation.
-    pub(crate) of_apps: Vec<(String, Simulation)>,
+    pub of_apps: Vec<(String, Simulation)>,
 }
 
 /// The simulations that the `sim` command can run for this program's services. The parser of
@@ -25,7 +25,7 @@ static SIMULATIONS: OnceLock<Simulations> = OnceLock::new();
 impl Simulations {
     /// Registers these simulations globally, as the ones that the `sim` command of this process can
     /// run.
-    pub(super) fn install(self) {
+    pub(crate) fn install(self) {
         assert!(SIMULATIONS.set(self).is_ok(), "a process runs one program");
     }
 }
@@ -46,7 +46,7 @@ fn simulated() -> impl Iterator<Item = &'static AnyApp> {
 
 /// Option that selects the service.
 #[derive(clap::Args, Debug)]
-pub(super) struct TargetArgs {
+pub(crate) struct TargetArgs {
     /// Service of the simulated clusters [default: the one with which this program tests itself].
     #[arg(long, value_parser = Catalog::names(simulated()), hide = simulated().count() < 2)]
     app: Option<String>,
@@ -54,14 +54,14 @@ pub(super) struct TargetArgs {
 
 /// The simulation of the selected service, with the value of `--app` that selects it.
 #[derive(Clone, Copy)]
-pub(super) struct Target<'a> {
-    pub(super) simulation: &'a Simulation,
+pub(crate) struct Target<'a> {
+    pub(crate) simulation: &'a Simulation,
     app: Option<&'a str>,
 }
 
 impl TargetArgs {
     /// Returns the selected service.
-    pub(super) fn target(&self) -> Result<Target<'_>, Failure> {
+    pub(crate) fn target(&self) -> Result<Target<'_>, Failure> {
         let app = self.app.as_deref();
         let simulation = simulation_of(app);
         let simulation = simulation.ok_or_else(|| Failure::usage("this program has no service to simulate"))?;
@@ -72,12 +72,12 @@ impl TargetArgs {
 impl<'a> Target<'a> {
     /// Selects `simulation` as the service to simulate, as if no `--app` option was given.
     #[cfg(test)]
-    pub(super) const fn new(simulation: &'a Simulation) -> Self {
+    pub(crate) const fn new(simulation: &'a Simulation) -> Self {
         Self { simulation, app: None }
     }
 
     /// Returns the command that repeats a run.
-    pub(super) fn replay_command(&self, case: &Case) -> String {
+    pub(crate) fn replay_command(&self, case: &Case) -> String {
         let app = self.app.map(|app| format!("--app {app} ")).unwrap_or_default();
         let command = format!("{} sim replay {app}{}", program_name(), case.arguments(self.simulation));
         #[cfg(feature = "mutations")]
@@ -90,7 +90,7 @@ impl<'a> Target<'a> {
 
 /// Returns a simulation for tests of the commands.
 #[cfg(test)]
-pub(super) fn registers() -> Simulation {
+pub(crate) fn registers() -> Simulation {
     use simulator::rand::Rng;
     use simulator::rand::rngs::SmallRng;
     use simulator::registers::Request;

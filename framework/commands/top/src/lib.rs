@@ -3,6 +3,8 @@
 //! Threads for reports, keys and signals send messages to the main thread, which changes the
 //! `model` and draws the `view`. So a silent node never delays a key.
 
+#![forbid(unsafe_code)]
+
 mod model;
 mod view;
 
@@ -70,7 +72,7 @@ enum Message {
 }
 
 /// Returns the command `top`.
-pub(crate) fn command() -> Command {
+pub fn command() -> Command {
     Command::new("top", |args| run(&args))
 }
 

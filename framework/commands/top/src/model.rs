@@ -12,33 +12,33 @@ const HISTORY_MAX: usize = 512;
 
 /// An effect of a key press that the model cannot carry out itself.
 #[derive(PartialEq, Eq, Debug)]
-pub(super) enum Action {
+pub(crate) enum Action {
     Quit,
     Transfer(u32),
 }
 
 #[derive(Debug, Default)]
-pub(super) struct Model {
-    pub(super) interval: Interval,
-    pub(super) findings: Vec<Finding>,
+pub(crate) struct Model {
+    pub(crate) interval: Interval,
+    pub(crate) findings: Vec<Finding>,
     /// Ids of all nodes, in ascending order. Empty before the first reports.
-    pub(super) ids: Vec<u32>,
+    pub(crate) ids: Vec<u32>,
     /// Replies per second, the newest first.
-    pub(super) throughputs: VecDeque<u64>,
+    pub(crate) throughputs: VecDeque<u64>,
     /// Changes of the leader and of the nodes, the newest first.
-    pub(super) events: VecDeque<String>,
+    pub(crate) events: VecDeque<String>,
     /// Id of the selected node.
-    pub(super) selected: u32,
+    pub(crate) selected: u32,
     /// The number of counters that are scrolled out of the detail view of the selected node. `None`
     /// while the overview is shown.
-    pub(super) open: Option<usize>,
+    pub(crate) open: Option<usize>,
     /// The target of a leader transfer that waits for the user's confirmation.
-    pub(super) asks: Option<u32>,
-    pub(super) notice: Option<String>,
+    pub(crate) asks: Option<u32>,
+    pub(crate) notice: Option<String>,
 }
 
 impl Model {
-    pub(super) fn update(&mut self, unix_us: u64, new: Interval) {
+    pub(crate) fn update(&mut self, unix_us: u64, new: Interval) {
         let old = &self.interval;
         let lost = new.silent.iter().filter(|id| !old.silent.contains(id)).map(|id| format!("n{id} does not answer"));
         let back = old.silent.iter().filter(|id| new.node(**id).is_some()).map(|id| format!("n{id} answers again"));
@@ -74,7 +74,7 @@ impl Model {
         self.interval = new;
     }
 
-    pub(super) fn press(&mut self, key: Key) -> Option<Action> {
+    pub(crate) fn press(&mut self, key: Key) -> Option<Action> {
         self.notice = None;
         match (key, self.asks.take()) {
             (Key::Ctrl('c'), _) | (Key::Char('q'), None) => return Some(Action::Quit),
@@ -96,7 +96,7 @@ impl Model {
     }
 
     /// The counters of the selected node that are not 0.
-    pub(super) fn counters(&self) -> impl Iterator<Item = (&Activity, &CounterValue)> {
+    pub(crate) fn counters(&self) -> impl Iterator<Item = (&Activity, &CounterValue)> {
         let node = self.interval.node(self.selected).into_iter();
         node.flat_map(|node| node.now.counters.iter().filter(|found| found.value > 0).map(move |found| (node, found)))
     }

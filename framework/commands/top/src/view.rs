@@ -12,12 +12,12 @@ use ratatui::style::{Color, Stylize as _};
 use ratatui::text::Line;
 use ratatui::widgets::{Block, BorderType, Paragraph, RenderDirection, Row, Sparkline, Table};
 
-use super::model::Model;
+use crate::model::Model;
 
 /// Maximum number of health findings that are shown above the table of nodes.
 const FINDINGS_MAX: usize = 3;
 
-pub(super) fn draw(frame: &mut Frame<'_>, model: &Model, has_colours: bool) {
+pub(crate) fn draw(frame: &mut Frame<'_>, model: &Model, has_colours: bool) {
     if model.ids.is_empty() {
         return frame.render_widget(" asking the nodes", frame.area());
     }

@@ -10,7 +10,7 @@ use hovercraft_core::service::schema::{Field, Primitive, Schema, Shape, ShapeId,
 use serde_json::{Map, Value, json};
 
 /// Names of the OpenAPI components for the request, reply and event types of a service.
-pub(super) const ROOTS: [&str; 3] = ["Request", "Reply", "Event"];
+pub(crate) const ROOTS: [&str; 3] = ["Request", "Reply", "Event"];
 
 /// Names that the code generator openapi-python-client uses in its own output. No OpenAPI component
 /// may have one of these names, because its generated class would clash.
@@ -23,7 +23,7 @@ type Type<'a> = (&'a Schema, ShapeId);
 
 /// Adds the schemas of a service's request, reply and event types to `components`, the named
 /// schemas of the OpenAPI document.
-pub(super) fn add(components: &mut Map<String, Value>, schemas: &[Schema; 3]) {
+pub(crate) fn add(components: &mut Map<String, Value>, schemas: &[Schema; 3]) {
     let taken = components.keys().map(String::as_str).chain(ROOTS).chain(NAMES_OF_GENERATORS.split(' '));
     let (taken, named) = (taken.map(folded).collect(), Vec::new());
     let mut writer = Writer { components, taken, named, is_request: false };
@@ -38,7 +38,7 @@ pub(super) fn add(components: &mut Map<String, Value>, schemas: &[Schema; 3]) {
     }
 }
 
-pub(super) fn reference(name: &str) -> Value {
+pub(crate) fn reference(name: &str) -> Value {
     json!({ "$ref": format!("#/components/schemas/{name}") })
 }
 

@@ -10,8 +10,8 @@ use std::{env, fs};
 
 use serde::{Deserialize, Serialize};
 
-use super::super::inspect::inspect;
 use super::*;
+use crate::inspect::inspect;
 
 #[derive(Serialize, Deserialize)]
 enum Shapes {
@@ -175,7 +175,7 @@ fn equal_types_share_a_component_and_different_ones_do_not() {
 
 #[test]
 fn the_recorded_components_are_current() {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/clients/shapes.json");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../../../tests/clients/shapes.json");
     let lines: Vec<_> = components().iter().map(|(name, component)| format!("\"{name}\": {component}")).collect();
     let samples = SAMPLES.replace('\n', ",\n");
     let text = format!("{{\"samples\": [\n{samples}\n], \"schemas\": {{\n{}\n}}}}\n", lines.join(",\n"));
