@@ -19,7 +19,7 @@ use rand::rngs::SmallRng;
 #[cfg(feature = "sim")]
 use simulator::Simulation;
 
-use crate::program::Program;
+use crate::contents::Contents;
 
 /// A service that a program runs.
 ///
@@ -203,29 +203,25 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
                 Some(draw) => check.encoded_requests(move |rng, client| draw(rng, client.number() as u64).1),
             }));
         }
-        Program::new(self.app.name.clone()).app(self).run()
+
+        let name = self.app.name.clone();
+        let mut contents = Contents::new();
+        self.add_to(&mut contents);
+        contents.run(name)
     }
 
-    /// Erases the type of the service.
-    pub(crate) fn erase(self) -> ErasedApp {
+    /// Erases the type of the service, and adds it to a program.
+    pub(crate) fn add_to(self, contents: &mut Contents) {
         #[cfg(feature = "bench")]
-        let drawn = self.app.requests.clone().map(|draw| -> Box<dyn Workload> { Box::new(Drawn(draw)) });
-        ErasedApp {
-            app: self.app,
-            #[cfg(feature = "bench")]
-            workloads: self.workloads.into_iter().chain(drawn).collect(),
-            #[cfg(feature = "sim")]
-            simulation: self.simulation,
+        {
+            let drawn = self.app.requests.clone().map(|draw| -> Box<dyn Workload> { Box::new(Drawn(draw)) });
+            let workloads = self.workloads.into_iter().chain(drawn);
+            contents.workloads.of_apps.extend(workloads.map(|workload| (self.app.name.clone(), workload)));
         }
+        #[cfg(feature = "sim")]
+        if let Some(simulation) = self.simulation {
+            contents.simulations.of_apps.push((self.app.name.clone(), simulation));
+        }
+        contents.catalog.apps.push(self.app);
     }
-}
-
-/// An [`App`] without its type parameters, split into one field for each crate that implements
-/// commands.
-pub(crate) struct ErasedApp {
-    pub(crate) app: AnyApp,
-    #[cfg(feature = "bench")]
-    pub(crate) workloads: Vec<Box<dyn Workload>>,
-    #[cfg(feature = "sim")]
-    pub(crate) simulation: Option<Simulation>,
 }

@@ -95,6 +95,8 @@ pub mod client;
 #[cfg(feature = "program")]
 pub mod command;
 pub mod config;
+#[cfg(feature = "program")]
+mod contents;
 pub mod datapath;
 pub mod node;
 #[cfg(feature = "program")]

@@ -5,11 +5,10 @@ use std::process::ExitCode;
 #[cfg(feature = "bench")]
 use hovercraft_bench::workload::Workloads;
 use hovercraft_commands::command::Failure;
-use hovercraft_commands::{Catalog, Command, Runnable};
-#[cfg(feature = "sim")]
-use hovercraft_sim::Simulations;
+use hovercraft_commands::{Command, Runnable};
 
 use crate::app::App;
+use crate::contents::Contents;
 
 /// Runs a program for one service: the `main` function of most programs.
 ///
@@ -44,60 +43,40 @@ pub fn main<K: 'static, S: Runnable<K> + 'static>(name: &str, new: impl Fn() -> 
 /// ```
 pub struct Program {
     name: String,
-    catalog: Catalog,
-    #[cfg(feature = "bench")]
-    workloads: Workloads,
-    #[cfg(feature = "bench")]
-    bench_command: fn(Workloads) -> Command,
-    #[cfg(feature = "sim")]
-    simulations: Simulations,
+    contents: Contents,
 }
 
 impl Program {
     /// Creates a program without a service. `name` is the name of its executable file.
     pub fn new(name: impl Into<String>) -> Self {
-        Self {
-            name: name.into(),
-            catalog: Catalog::default(),
-            #[cfg(feature = "bench")]
-            workloads: Workloads::default(),
-            #[cfg(feature = "bench")]
-            bench_command: hovercraft_bench::command,
-            #[cfg(feature = "sim")]
-            simulations: Simulations::default(),
-        }
+        Self { name: name.into(), contents: Contents::new() }
     }
 
     /// Sets the description at the top of the help. Its first line should be a sentence of its own.
     #[must_use]
     pub fn about(mut self, about: impl Into<String>) -> Self {
-        self.catalog.about = Some(about.into());
+        self.contents.catalog.about = Some(about.into());
         self
     }
 
     /// Sets the version that `--version` prints, usually `env!("CARGO_PKG_VERSION")`.
     #[must_use]
     pub fn version(mut self, version: &str) -> Self {
-        self.catalog.version = Some(version.to_owned());
+        self.contents.catalog.version = Some(version.to_owned());
         self
     }
 
     /// Adds an example to the help: the arguments, and what they do.
     #[must_use]
     pub fn example(mut self, arguments: impl Into<String>, does: impl Into<String>) -> Self {
-        self.catalog.examples.push((arguments.into(), does.into()));
+        self.contents.catalog.examples.push((arguments.into(), does.into()));
         self
     }
 
     /// Adds a service. The first one is the default; `--app NAME` selects another.
     #[must_use]
     pub fn app<K: 'static, S: Runnable<K> + 'static>(mut self, app: App<S, K>) -> Self {
-        let erased = app.erase();
-        #[cfg(feature = "bench")]
-        self.workloads.of_apps.extend(erased.workloads.into_iter().map(|workload| (erased.app.name.clone(), workload)));
-        #[cfg(feature = "sim")]
-        self.simulations.of_apps.extend(erased.simulation.map(|simulation| (erased.app.name.clone(), simulation)));
-        self.catalog.apps.push(erased.app);
+        app.add_to(&mut self.contents);
         self
     }
 
@@ -108,7 +87,7 @@ impl Program {
         name: &'static str,
         run: fn(A) -> Result<ExitCode, Failure>,
     ) -> Self {
-        self.catalog.commands.push(Command::new(name, run));
+        self.contents.catalog.commands.push(Command::new(name, run));
         self
     }
 
@@ -116,7 +95,7 @@ impl Program {
     #[cfg(feature = "bench")]
     #[must_use]
     pub fn workload(mut self, name: impl Into<String>) -> Self {
-        self.workloads.default = Some(name.into());
+        self.contents.workloads.default = Some(name.into());
         self
     }
 
@@ -126,7 +105,7 @@ impl Program {
     #[doc(hidden)]
     #[must_use]
     pub fn bench_command(mut self, command: fn(Workloads) -> Command) -> Self {
-        self.bench_command = command;
+        self.contents.bench_command = command;
         self
     }
 
@@ -134,7 +113,7 @@ impl Program {
     #[cfg(feature = "sim")]
     #[must_use]
     pub fn simulation(mut self, simulation: impl Into<simulator::Simulation>) -> Self {
-        self.simulations.default = Some(simulation.into());
+        self.contents.simulations.default = Some(simulation.into());
         self
     }
 
@@ -142,19 +121,7 @@ impl Program {
     ///
     /// # Panics
     /// If a program already runs in this process.
-    pub fn run(mut self) -> ExitCode {
-        hovercraft_engines::install();
-        let optional: Vec<Command> = vec![
-            #[cfg(feature = "http")]
-            hovercraft_http::command(),
-            #[cfg(feature = "top")]
-            hovercraft_top::command(),
-            #[cfg(feature = "sim")]
-            hovercraft_sim::command(self.simulations),
-            #[cfg(feature = "bench")]
-            (self.bench_command)(self.workloads),
-        ];
-        self.catalog.commands.extend(optional);
-        hovercraft_commands::run(self.name, self.catalog, std::env::args_os().collect())
+    pub fn run(self) -> ExitCode {
+        self.contents.run(self.name)
     }
 }

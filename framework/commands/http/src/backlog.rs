@@ -7,9 +7,9 @@ use bytes::Bytes;
 use serde_json::Value;
 
 use crate::caller::KeyFile;
-use crate::events::event;
 use crate::limits::Slots;
-use crate::lock;
+use crate::sse::event;
+use crate::sync::lock;
 
 /// Size of the newest messages that a session keeps so that a broken stream can resume, in bytes.
 /// A successful write to a connection does not prove that the caller has a message.

@@ -1,6 +1,5 @@
-//! Requests to the service, and the bodies of HTTP requests and replies.
+//! Requests to the service, and the memory budget for the bodies of HTTP requests and replies.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -8,11 +7,9 @@ use hovercraft_commands::any_app::Codec;
 use hovercraft_core::service::KEY_LEN_MAX;
 use hovercraft_runtime::client::Kind;
 use hovercraft_tokio::AsyncClient;
-use http_body_util::combinators::UnsyncBoxBody;
-use http_body_util::{BodyExt, Full};
+use http_body_util::BodyExt;
 use hyper::body::{Body as _, Incoming};
-use hyper::header::{CONTENT_TYPE, HeaderValue};
-use hyper::{HeaderMap, Response, StatusCode};
+use hyper::{HeaderMap, StatusCode};
 
 use crate::caller::KeyFile;
 use crate::inspect::inspect;
@@ -32,8 +29,6 @@ const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 /// clients read the response only after sending their whole body. Without this, they would see a
 /// broken connection instead of the response.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(1);
-
-pub(crate) type Body = UnsyncBoxBody<Bytes, Infallible>;
 
 /// Handle to the server's memory budget for HTTP bodies. Memory taken through it is charged to
 /// `key`, the key file with which the caller is authenticated.
@@ -168,18 +163,4 @@ pub(crate) fn idempotency_key(headers: &HeaderMap) -> Result<Option<String>, Pro
     } else {
         Err(Problem::invalid(format!("an Idempotency-Key has 1 to {KEY_LEN_MAX} printable characters")))
     }
-}
-
-pub(crate) fn response(status: StatusCode, kind: &'static str, body: impl Into<Bytes>) -> Response<Body> {
-    let mut response = Response::new(Full::new(body.into()).boxed_unsync());
-    *response.status_mut() = status;
-    response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(kind));
-    response
-}
-
-/// A reply with the status 204.
-pub(crate) fn no_content() -> Response<Body> {
-    let mut response = Response::new(Body::default());
-    *response.status_mut() = StatusCode::NO_CONTENT;
-    response
 }

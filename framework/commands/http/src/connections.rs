@@ -11,7 +11,7 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 use crate::caller::KeyFile;
 use crate::limits::Slot;
-use crate::lock;
+use crate::sync::lock;
 
 /// Time after which a server at its connection limit looks again for an idle connection that it can
 /// close to make room for a new one.

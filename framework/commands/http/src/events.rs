@@ -11,16 +11,15 @@ use hyper::Response;
 use hyper::body::Frame;
 use hyper::header::{CONNECTION, CONTENT_TYPE, HeaderValue};
 
-use crate::call::Body;
 use crate::caller::Caller;
+use crate::response::Body;
 use crate::session::{End, Held, Reader};
+use crate::sse::COMMENT;
 use crate::state::State;
 
 /// Time without an event after which a stream sends a comment line, to detect whether the HTTP
 /// client is still there.
 const COMMENT_EVERY: Duration = Duration::from_secs(5);
-/// A comment line of server-sent events, which HTTP clients ignore.
-pub(crate) const COMMENT: Bytes = Bytes::from_static(b":\n\n");
 
 /// Returns a response that streams the server-sent event `first`, and then the events of `reader`.
 /// If `held` is set, that session ends with the stream.
@@ -79,23 +78,6 @@ impl hyper::body::Body for Events {
     }
 }
 
-/// Encodes a server-sent event. Each line of `data` becomes one `data:` field.
-pub(crate) fn event(name: &str, id: Option<u64>, data: &[u8]) -> Vec<u8> {
-    let mut text = format!("event: {name}\n").into_bytes();
-    // Room for the id and one line, so that a long event is allocated once.
-    text.reserve(data.len() + 40);
-    if let Some(id) = id {
-        text.extend_from_slice(format!("id: {id}\n").as_bytes());
-    }
-    for line in data.split(|byte| matches!(byte, b'\n' | b'\r')) {
-        text.extend_from_slice(b"data: ");
-        text.extend_from_slice(line);
-        text.push(b'\n');
-    }
-    text.push(b'\n');
-    text
-}
-
 /// Returns the decoded value of the parameter `name` in a URL's query. `None` if it is missing or
 /// has an invalid escape.
 pub(crate) fn query_parameter(query: &str, name: &str) -> Option<Vec<u8>> {
@@ -118,12 +100,6 @@ pub(crate) fn query_parameter(query: &str, name: &str) -> Option<Vec<u8>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn events_have_one_field_for_each_line() {
-        assert_eq!(event("reply", None, b"3"), b"event: reply\ndata: 3\n\n");
-        assert_eq!(event("message", Some(7), b"a\nb"), b"event: message\nid: 7\ndata: a\ndata: b\n\n");
-    }
 
     #[test]
     fn parameters_are_found_and_unescaped() {

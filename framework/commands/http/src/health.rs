@@ -14,8 +14,8 @@ use hyper::{Method, Response, StatusCode};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use crate::call::{Body, response};
 use crate::problem::Problem;
+use crate::response::{Body, response};
 use crate::state::State;
 
 /// Minimum time between the starts of two checks.
@@ -42,28 +42,30 @@ enum CheckError {
     NoReply(LastError),
 }
 
-/// Answers a request for a health endpoint. Returns `None` for any other path.
-pub(crate) async fn answer(state: &Arc<State>, head: &Parts) -> Option<Result<Response<Body>, Problem>> {
-    let ok = || Ok(response(StatusCode::OK, "text/plain", "ok\n"));
-    Some(match head.uri.path() {
-        "/livez" | "/readyz" if !matches!(head.method, Method::GET | Method::HEAD) => {
-            Err(Problem::wrong_method("GET, HEAD", "this path accepts only GET and HEAD"))
-        }
-        "/livez" => ok(),
-        "/readyz" if is_ready(state).await => ok(),
-        // The details may name key files, and the caller is not authenticated.
-        "/readyz" => Err(Problem::unavailable(
-            "the cluster does not serve through this server",
-            "read the log of this server, and run `hovercraft doctor`",
-        )),
-        _ => return None,
-    })
-}
+impl Readiness {
+    /// Answers a request for a health endpoint. Returns `None` for any other path.
+    pub(crate) async fn answer(&self, state: &Arc<State>, head: &Parts) -> Option<Result<Response<Body>, Problem>> {
+        let ok = || Ok(response(StatusCode::OK, "text/plain", "ok\n"));
+        Some(match head.uri.path() {
+            "/livez" | "/readyz" if !matches!(head.method, Method::GET | Method::HEAD) => {
+                Err(Problem::wrong_method("GET, HEAD", "this path accepts only GET and HEAD"))
+            }
+            "/livez" => ok(),
+            "/readyz" if self.is_ready(state).await => ok(),
+            // The details may name key files, and the caller is not authenticated.
+            "/readyz" => Err(Problem::unavailable(
+                "the cluster does not serve through this server",
+                "read the log of this server, and run `hovercraft doctor`",
+            )),
+            _ => return None,
+        })
+    }
 
-async fn is_ready(state: &Arc<State>) -> bool {
-    let mut confirmed = state.readiness().0.get_or_init(|| start_checks(Arc::clone(state))).clone();
-    _ = timeout(FIRST_WAIT, confirmed.wait_for(Option::is_some)).await;
-    confirmed.borrow().is_some_and(|at| Instant::now() < at + READY_FOR)
+    async fn is_ready(&self, state: &Arc<State>) -> bool {
+        let mut confirmed = self.0.get_or_init(|| start_checks(Arc::clone(state))).clone();
+        _ = timeout(FIRST_WAIT, confirmed.wait_for(Option::is_some)).await;
+        confirmed.borrow().is_some_and(|at| Instant::now() < at + READY_FOR)
+    }
 }
 
 fn start_checks(state: Arc<State>) -> watch::Receiver<Option<Instant>> {

@@ -32,20 +32,16 @@ mod inspect;
 mod limits;
 mod openapi;
 mod problem;
+mod response;
 mod routes;
 mod secret;
 mod server;
 mod session;
 mod sessions;
 mod sites;
+mod sse;
 mod state;
+mod sync;
 mod tokens;
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
 pub use self::command::command;
-
-/// Locks a mutex. A panic while one request is answered must not make all others fail.
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}

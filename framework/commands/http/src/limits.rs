@@ -9,8 +9,8 @@ use bytes::Bytes;
 use serde_json::{Value, json};
 
 use crate::caller::KeyFile;
-use crate::lock;
 use crate::problem::Problem;
+use crate::sync::lock;
 
 /// Number of file descriptors reserved for the runtime, the log, and files that are read now and
 /// then.

@@ -8,7 +8,7 @@ use hyper::header::{ALLOW, CONNECTION, HeaderValue, RETRY_AFTER, WWW_AUTHENTICAT
 use hyper::{Response, StatusCode};
 use serde_json::json;
 
-use crate::call::{Body, response};
+use crate::response::{Body, response};
 
 /// Maximum length in bytes of the `detail` text of an error response. The text may quote the
 /// request, and is not charged to any memory budget.

@@ -16,13 +16,16 @@ use r2p2::wire::SessionTerms;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::call::{Body, Budget, Call, idempotency_key, no_content, response};
+use crate::call::{Budget, Call, idempotency_key};
 use crate::caller::Caller;
 use crate::connections::Connection;
-use crate::events::{self, COMMENT, event, query_parameter};
-use crate::health;
+use crate::events::{self, query_parameter};
+use crate::health::Readiness;
 use crate::problem::Problem;
+use crate::response::{Body, no_content, response};
 use crate::session::{Lifetime, Session};
+use crate::sessions::Sessions;
+use crate::sse::{COMMENT, event};
 use crate::state::State;
 
 /// Expiry time of a cluster session whose HTTP caller has chosen none. It also applies to the
@@ -45,27 +48,58 @@ pub(crate) struct Peer {
     pub(crate) is_other_user: bool,
 }
 
-/// Answers a request.
-pub(crate) async fn answer(state: &Arc<State>, peer: &Peer, request: Request<Incoming>) -> Response<Body> {
-    let (head, body) = request.into_parts();
-    let (reply, origin) = if let Some(reply) = health::answer(state, &head).await {
-        (reply, None)
-    } else {
-        match state.sites().check(&head, peer.local, peer.tls.as_deref()) {
-            Ok(Some(origin)) if head.method == Method::OPTIONS => (Ok(preflight()), Some(origin)),
-            Ok(origin) => (admit(state, peer, head, body).await, origin),
-            Err(problem) => (Err(problem), None),
-        }
-    };
-    let mut response = reply.unwrap_or_else(Problem::response);
-    let headers = response.headers_mut();
-    headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    // A reply may have bytes of any client, which a browser must not take for a page or a script.
-    headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-    if let Some(origin) = origin {
-        headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
+/// Answers the requests of all connections.
+pub(crate) struct Routes {
+    state: Arc<State>,
+    sessions: Sessions,
+    readiness: Readiness,
+}
+
+impl Routes {
+    pub(crate) fn new(state: Arc<State>) -> Self {
+        Self { state, sessions: Sessions::default(), readiness: Readiness::default() }
     }
-    response
+
+    /// Answers a request.
+    pub(crate) async fn answer(&self, peer: &Peer, request: Request<Incoming>) -> Response<Body> {
+        let (head, body) = request.into_parts();
+        let (reply, origin) = if let Some(reply) = self.readiness.answer(&self.state, &head).await {
+            (reply, None)
+        } else {
+            match self.state.sites().check(&head, peer.local, peer.tls.as_deref()) {
+                Ok(Some(origin)) if head.method == Method::OPTIONS => (Ok(preflight()), Some(origin)),
+                Ok(origin) => (self.admit(peer, head, body).await, origin),
+                Err(problem) => (Err(problem), None),
+            }
+        };
+        let mut response = reply.unwrap_or_else(Problem::response);
+        let headers = response.headers_mut();
+        headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+        // A reply may have bytes of any client, which a browser must not take for a page or a script.
+        headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+        if let Some(origin) = origin {
+            headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
+        }
+        response
+    }
+
+    /// Authenticates the caller, and answers its request. The server never reads the body of a request
+    /// that it has not admitted.
+    async fn admit(&self, peer: &Peer, head: Parts, body: Incoming) -> Handled {
+        if peer.is_other_user {
+            let detail =
+                "this server acts with the key of its user; to serve others too, start it with --tokens or --any-user";
+            return Err(Problem::forbidden("not the user of this server", detail));
+        }
+        let caller = self.state.authenticate(&head.headers)?;
+        peer.connection.prove(caller.key());
+        let body = Budget::new(&self.state, caller.key()).read(body).await?;
+        // Keep-alives have no limit, so they must not protect connections from being displaced.
+        let _busy = (!head.uri.path().ends_with("/keep-alive")).then(|| peer.connection.busy(caller.key()));
+        Exchange { state: &self.state, sessions: &self.sessions, connection: &peer.connection, caller, head }
+            .route(body)
+            .await
+    }
 }
 
 /// Answers a CORS preflight, which tells a browser which requests a permitted page may send.
@@ -83,25 +117,10 @@ fn preflight() -> Response<Body> {
     response
 }
 
-/// Authenticates the caller, and answers its request. The server never reads the body of a request
-/// that it has not admitted.
-async fn admit(state: &Arc<State>, peer: &Peer, head: Parts, body: Incoming) -> Handled {
-    if peer.is_other_user {
-        let detail =
-            "this server acts with the key of its user; to serve others too, start it with --tokens or --any-user";
-        return Err(Problem::forbidden("not the user of this server", detail));
-    }
-    let caller = state.authenticate(&head.headers)?;
-    peer.connection.prove(caller.key());
-    let body = Budget::new(state, caller.key()).read(body).await?;
-    // Keep-alives have no limit, so they must not protect connections from being displaced.
-    let _busy = (!head.uri.path().ends_with("/keep-alive")).then(|| peer.connection.busy(caller.key()));
-    Exchange { state, connection: &peer.connection, caller, head }.route(body).await
-}
-
 /// An HTTP request whose sender has passed the access checks, with the context needed to answer it.
 struct Exchange<'a> {
     state: &'a Arc<State>,
+    sessions: &'a Sessions,
     connection: &'a Connection,
     caller: Caller,
     head: Parts,
@@ -113,7 +132,7 @@ impl Exchange<'_> {
     }
 
     async fn route(&self, body: Bytes) -> Handled {
-        let session = |secret| self.state.sessions().find(secret, &self.caller);
+        let session = |secret| self.sessions.find(secret, &self.caller);
         let only = |allowed| Err(Problem::wrong_method(allowed, format!("this path accepts only {allowed}")));
         let path: Vec<&str> = self.head.uri.path().split('/').skip(1).collect();
         match (&self.head.method, &path[..]) {
@@ -169,7 +188,7 @@ impl Exchange<'_> {
         let (room, key) = (self.state.room(), self.caller.key());
         let (slot, _call) = (room.sessions.take(key, 1)?, room.calls.take(key, 1)?);
         let held = Session::open(self.state, &self.caller, (Lifetime::Requests, expiry), Arc::new(slot)).await?;
-        let secret = self.state.sessions().insert(held);
+        let secret = self.sessions.insert(held);
         Ok(json_response(StatusCode::CREATED, &json!({ "session": secret, "expiry": expiry.as_secs_f64() })))
     }
 

@@ -25,7 +25,7 @@ use tokio_rustls::TlsAcceptor;
 
 use crate::caller::Caller;
 use crate::limits::Limits;
-use crate::routes::{Peer, answer};
+use crate::routes::{Peer, Routes};
 use crate::sites::Sites;
 use crate::state::State;
 use crate::tokens::Tokens;
@@ -116,6 +116,7 @@ impl Server {
     /// The system cannot watch the listener.
     pub(crate) fn run(self, listener: std::net::TcpListener) -> io::Result<()> {
         let Self { state, mut tls, is_private, stop, runtime } = self;
+        let routes = Arc::new(Routes::new(Arc::clone(&state)));
         listener.set_nonblocking(true)?;
         runtime.block_on(async {
             let listener = TcpListener::from_std(listener)?;
@@ -128,10 +129,11 @@ impl Server {
                 let (Ok(local), Ok(remote)) = (stream.local_addr(), stream.peer_addr()) else { continue };
                 let is_other_user = is_private && !is_own_connection(local, remote);
                 let peer = Peer { connection, local: local.ip(), tls: tls.as_mut().map(Tls::present), is_other_user };
-                let (state, stopping) = (Arc::clone(&state), state.stopping());
+                let routes = Arc::clone(&routes);
+                let stopping = state.stopping();
                 tokio::spawn(async move {
                     tokio::select! {
-                        served = serve(&state, &peer, stream, stopping) => if let Err(error) = served {
+                        served = serve(&routes, &peer, stream, stopping) => if let Err(error) = served {
                             tracing::debug!(%error, "connection closed");
                         },
                         () = peer.connection.displaced() => {}
@@ -148,12 +150,7 @@ impl Server {
 }
 
 /// Answers the requests of one connection.
-async fn serve(
-    state: &Arc<State>,
-    peer: &Peer,
-    stream: TcpStream,
-    mut stopping: watch::Receiver<bool>,
-) -> io::Result<()> {
+async fn serve(routes: &Routes, peer: &Peer, stream: TcpStream, mut stopping: watch::Receiver<bool>) -> io::Result<()> {
     // Replies are short, and their clients wait for them.
     stream.set_nodelay(true)?;
     limit_write_stalls(stream.as_fd(), WRITE_TIMEOUT)?;
@@ -164,7 +161,7 @@ async fn serve(
         }
         None => Box::new(stream),
     };
-    let service = service_fn(|request| async { Ok::<_, Infallible>(answer(state, peer, request).await) });
+    let service = service_fn(|request| async { Ok::<_, Infallible>(routes.answer(peer, request).await) });
     let mut http = http1::Builder::new();
     http.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT).max_header_size(HEADER_MAX);
     // Without vectored writes hyper copies a body, and the copy would be outside the budget.

@@ -19,11 +19,11 @@ use tokio::time::Instant;
 use crate::backlog::Backlog;
 use crate::call::Call;
 use crate::caller::Caller;
-use crate::events::event;
 use crate::limits::Slot;
-use crate::lock;
 use crate::problem::{Executed, Problem};
+use crate::sse::event;
 use crate::state::State;
+use crate::sync::lock;
 
 /// Bytes of messages after which a session's task yields, so that its event stream can write. A
 /// burst of messages would otherwise overflow the backlog before even a fast stream gets to run.

@@ -6,10 +6,10 @@ use std::sync::{Arc, Mutex};
 use hyper::StatusCode;
 
 use crate::caller::Caller;
-use crate::lock;
 use crate::problem::Problem;
 use crate::secret::{self, Fingerprint};
 use crate::session::{Held, Session};
+use crate::sync::lock;
 
 /// The sessions that callers have opened with `POST /sessions`, by the hash of the secret that
 /// names each.

@@ -1,4 +1,4 @@
-//! State that all connections share.
+//! What all connections, sessions and checks share: the service, the callers' keys, and the limits.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, OnceLock};
@@ -15,13 +15,11 @@ use tokio::sync::watch;
 use crate::backlog::Backlogs;
 use crate::caller::{Caller, KeyFile};
 use crate::connections::Connections;
-use crate::health::Readiness;
 use crate::limits::{BODY_BYTES_MAX, Limits, MESSAGE_BYTES_MAX, Slots};
-use crate::lock;
 use crate::openapi;
 use crate::problem::Problem;
-use crate::sessions::Sessions;
 use crate::sites::Sites;
+use crate::sync::lock;
 use crate::tokens::Tokens;
 
 /// The HTTP server's separate limits on concurrent work, such as connections, calls to the service
@@ -43,9 +41,7 @@ pub(crate) struct State {
     tokens: Option<Mutex<Tokens>>,
     /// The clients for calls outside sessions, one for each key file.
     clients: Mutex<BTreeMap<KeyFile, AsyncClient<Bytes>>>,
-    sessions: Sessions,
     room: Room,
-    readiness: Readiness,
     /// The body of `GET /openapi.json`, which all responses share.
     description: OnceLock<Bytes>,
     /// Signals that the server is stopping. Each connection and each session holds a receiver of
@@ -69,19 +65,15 @@ impl State {
             bodies: Slots::new("bytes of bodies", BODY_BYTES_MAX),
             backlogs: Backlogs::new(MESSAGE_BYTES_MAX),
         };
-        let (tokens, clients, sessions) = (tokens.map(Mutex::new), Mutex::default(), Sessions::default());
-        let (description, stopping) = (OnceLock::new(), watch::Sender::new(false));
         Self {
             app,
             options,
             sites,
-            tokens,
-            clients,
-            sessions,
+            tokens: tokens.map(Mutex::new),
+            clients: Mutex::default(),
             room,
-            readiness: Readiness::default(),
-            description,
-            stopping,
+            description: OnceLock::new(),
+            stopping: watch::Sender::new(false),
         }
     }
 
@@ -93,16 +85,8 @@ impl State {
         &self.sites
     }
 
-    pub(crate) const fn sessions(&self) -> &Sessions {
-        &self.sessions
-    }
-
     pub(crate) const fn room(&self) -> &Room {
         &self.room
-    }
-
-    pub(crate) const fn readiness(&self) -> &Readiness {
-        &self.readiness
     }
 
     /// Returns a caller for each key with which this server acts, in a stable order.

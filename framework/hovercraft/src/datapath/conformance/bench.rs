@@ -7,10 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use r2p2::{Address, Instant};
+use r2p2_udp::{Clock, Datapath, Provider, ReceiveBatch, Setup, SocketId, SocketOptions, TransmitBatch, Wake};
 use socket2::{Domain, SockRef, Socket, Type};
-
-use crate::datapath::{Clock, Provider};
-use crate::datapath::{Datapath, ReceiveBatch, Setup, SocketId, SocketOptions, TransmitBatch, Wake};
 
 /// The first socket of a datapath.
 pub(super) const FIRST: SocketId = SocketId(0);

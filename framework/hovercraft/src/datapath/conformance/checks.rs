@@ -9,10 +9,10 @@ use bytes::Bytes;
 use mio::unix::SourceFd;
 use mio::{Events, Interest, Poll, Token};
 use r2p2::{Address, Instant};
+use r2p2_udp::{DATAGRAM_MAX, Datapath, ReceiveBatch, SocketId, SocketOptions, TransmitBatch, Wake};
 use socket2::{Domain, Socket, Type};
 
 use super::bench::{Bench, FIRST, contents, send, take, wait_unwoken};
-use crate::datapath::{DATAGRAM_MAX, Datapath, ReceiveBatch, SocketId, SocketOptions, TransmitBatch, Wake};
 
 pub(super) const MULTICAST: &str = "multicast_reaches_each_member_of_its_group_once";
 

@@ -19,8 +19,9 @@ use std::fmt;
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
+use r2p2_udp::Provider;
+
 use self::bench::Bench;
-use crate::datapath::Provider;
 
 /// The conformance suite for one kind of datapath.
 #[derive(Clone, Debug)]

@@ -6,10 +6,10 @@ use std::sync::Arc;
 
 use prerequisites::{holds, require};
 use r2p2::{Address, Instant};
+use r2p2_udp::*;
 
 use super::bench::{FIRST, contents, send};
 use super::*;
-use crate::datapath::*;
 
 const COUNTS_OF_DROPS: &str = "a_full_queue_counts_what_it_drops";
 
