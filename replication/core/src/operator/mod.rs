@@ -222,6 +222,19 @@ impl<T: Transport> Operator<T> {
         StatusReport::decode(reply).map_err(|_| OperatorError::Unreadable { address })
     }
 
+    /// Asks the nodes at `addresses` at once, and returns the reports that arrive within `timeout`.
+    ///
+    /// # Errors
+    /// [`OperatorError::Forbidden`] if the nodes refuse the operator's key.
+    pub async fn statuses(
+        &mut self,
+        addresses: &[Address],
+        timeout: Duration,
+    ) -> Result<Vec<StatusReport>, OperatorError> {
+        let replies = self.ask(addresses, Query::Status.encode(), timeout).await?;
+        Ok(replies.into_iter().filter_map(|(_, reply)| StatusReport::decode(reply?).ok()).collect())
+    }
+
     /// Returns the newest membership that any node reports within `timeout`. Unless a cluster is chosen
     /// already, chooses the one that has a leader.
     ///
@@ -1131,9 +1144,8 @@ impl<T: Transport> Operator<T> {
             }
         };
         let addresses: Vec<_> = members.membership.members.values().map(|member| member.addresses.requests).collect();
-        let replies = self.ask(&addresses, Query::Status.encode(), TIMEOUT.min(timeout)).await?;
-        let statuses = replies.into_iter().filter_map(|(_, reply)| StatusReport::decode(reply?).ok());
-        Ok(Overview::new(members, statuses.collect()))
+        let statuses = self.statuses(&addresses, TIMEOUT.min(timeout)).await?;
+        Ok(Overview::new(members, statuses))
     }
 
     /// Waits until `node` is ready; with `None`, until all members are ready and no node is being

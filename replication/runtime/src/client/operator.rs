@@ -80,12 +80,28 @@ impl Operator {
         finish(self.core.status(address, timeout))
     }
 
+    /// Asks the nodes at `addresses` at once, and returns the reports that arrive within `timeout`.
+    ///
+    /// # Errors
+    /// See [`operator::Operator::statuses`].
+    pub fn statuses(&mut self, addresses: &[Address], timeout: Duration) -> Result<Vec<StatusReport>, OperatorError> {
+        finish(self.core.statuses(addresses, timeout))
+    }
+
     /// Returns the newest membership that any node reports within `timeout`.
     ///
     /// # Errors
     /// See [`operator::Operator::members`].
     pub fn members(&mut self, timeout: Duration) -> Result<MembersReport, OperatorError> {
         finish(self.core.members(timeout))
+    }
+
+    /// Returns the membership that the node at `address` reports.
+    ///
+    /// # Errors
+    /// See [`operator::Operator::members_of`].
+    pub fn members_of(&mut self, address: Address, timeout: Duration) -> Result<MembersReport, OperatorError> {
+        finish(self.core.members_of(address, timeout))
     }
 
     /// Returns the membership that the leader reports.
