@@ -11,9 +11,9 @@ use crate::measure::chart::{self, Labels};
 use crate::measure::load::Pace;
 use crate::measure::machine::Machine;
 use crate::measure::verdict::Demands;
+use hovercraft_commands::args::{DurabilityArg, ModeArg};
 use hovercraft_commands::output::{EXIT_FAILED, Failure, Table, counted, say, tell};
 use hovercraft_commands::processes::Events;
-use hovercraft_commands::up::{DurabilityArg, ModeArg};
 use r2p2_udp::Provider;
 use serde_json::{Value, json};
 

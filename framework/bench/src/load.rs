@@ -6,9 +6,9 @@ use crate::measure::arrivals::Process;
 use crate::measure::generator::{Options, Target};
 use crate::measure::load::Pace;
 use hovercraft_commands::any_app::AnyApp;
-use hovercraft_commands::catalog::missing_requests;
 use hovercraft_commands::output::{Failure, counted};
 use hovercraft_commands::processes::NodeCommand;
+use hovercraft_commands::requests::missing_requests;
 use hovercraft_runtime::client::ClientOptions;
 use serde_json::{Value, json};
 

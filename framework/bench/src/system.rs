@@ -6,12 +6,12 @@ use std::path::Path;
 use std::time::Duration;
 
 use crate::measure::generator::Target;
+use hovercraft_commands::args::{DurabilityArg, FanOutArg, ModeArg};
 use hovercraft_commands::health::Activity;
 use hovercraft_commands::local::{self, LocalCluster, PortBlock};
 use hovercraft_commands::output::{Failure, tell};
 use hovercraft_commands::place::ClusterFiles;
 use hovercraft_commands::processes::{Events, NodeCommand};
-use hovercraft_commands::up::{DurabilityArg, FanOutArg, ModeArg};
 use hovercraft_core::NodeId;
 use hovercraft_core::node::StatusReport;
 use hovercraft_core::requests::repliers::ReplierChoice;

@@ -4,8 +4,9 @@ use std::sync::OnceLock;
 
 use crate::measure::service_time::ServiceTime;
 use clap::builder::{PossibleValue, PossibleValuesParser};
-use hovercraft_commands::any_app::{AnyApp, Draw};
+use hovercraft_commands::any_app::AnyApp;
 use hovercraft_commands::catalog::catalog;
+use hovercraft_commands::requests::Draw;
 use hovercraft_core::service::BoxError;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};

@@ -20,11 +20,9 @@ use crate::checked::replay::Replay;
 use crate::health::Finding;
 use crate::output::Failure;
 use crate::replica::Replica;
+use crate::requests::Draw;
 use crate::runnable::{Runnable, from_text, to_json};
 use crate::versions::Candidate;
-
-/// Draws a random request for the client with the given number.
-pub type Draw = Arc<dyn Fn(&mut SmallRng, u64) -> (Kind, Bytes) + Send + Sync>;
 
 /// A subcommand of this program that runs a TCP server through which clients use the service.
 #[derive(Clone, Copy, Debug)]

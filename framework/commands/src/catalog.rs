@@ -5,8 +5,7 @@ use std::sync::OnceLock;
 use clap::builder::{PossibleValue, PossibleValuesParser};
 
 use crate::any_app::AnyApp;
-use crate::command_line::Command;
-use crate::output::Failure;
+use crate::definition::Command;
 
 /// The parts in which programs built on HovercRaft differ: help texts, version, services and
 /// additional commands.
@@ -55,15 +54,4 @@ impl Catalog {
     pub fn names(apps: impl Iterator<Item = &'static AnyApp>) -> PossibleValuesParser {
         PossibleValuesParser::new(apps.map(|app| PossibleValue::new(app.name.as_str()).help(app.about.as_str())))
     }
-}
-
-/// Returns the error for a `command` that needs random requests, in a program that defines no
-/// generator for them.
-pub fn missing_requests(command: &str) -> Failure {
-    Failure::usage(format!("`hovercraft {command}` needs requests to send, and this program draws none"))
-        .means("Only the author of a service knows which requests make sense.")
-        .todo(
-            "In `main`, replace `hovercraft::main(name, new)` by \
-             `hovercraft::App::new(name, new).requests(|rng, client| …).run()`.",
-        )
 }

@@ -6,7 +6,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
+use hovercraft_core::admin::AdminCommand;
 use hovercraft_core::applier::{ONLY_READS, OVER_QUOTA};
+use hovercraft_core::node::QuotaStatus;
 use hovercraft_runtime::client::{
     Client, ClientOptions, Event, Kind, LastError, NotExecuted, Operator, Outcome, SubmitError,
 };
@@ -202,7 +204,21 @@ pub fn overloaded() -> Failure {
 /// The cluster has not committed the change in time, or the key is not an operator's.
 pub fn set_quota(client: &ClientArgs, bytes: u64) -> Result<(), Failure> {
     let mut operator = Operator::connect(&client.options()?).map_err(Failure::new)?;
-    crate::cluster::quota::set(&mut operator, Some(bytes), client.timeout).map(drop)
+    commit_quota(&mut operator, Some(bytes), client.timeout).map(drop)
+}
+
+/// Sets the quota, or with `None` returns to the default, and waits until that is committed.
+pub(crate) fn commit_quota(
+    operator: &mut Operator,
+    bytes: Option<u64>,
+    timeout: Duration,
+) -> Result<QuotaStatus, Failure> {
+    let mut quota = QuotaStatus::default();
+    operator.settle(&bytes.map_or(AdminCommand::DefaultQuota(()), AdminCommand::Quota), timeout, |status| {
+        quota = status.quota.unwrap_or_default();
+        quota.is_explicit.then_some(quota.bytes) == bytes
+    })?;
+    Ok(quota)
 }
 
 /// Explains that the cluster has refused a request with this reason.

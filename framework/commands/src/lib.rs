@@ -11,39 +11,45 @@
 //!
 //! All texts call the program `hovercraft`. Module [`naming`] replaces that by the name of the
 //! program before a user reads them.
+//!
+//! Start reading in `command_line`, which lists the commands, or in `basic`, which has a module for
+//! each. All other modules are parts that the commands share.
 
-pub mod any_app;
-mod call;
-pub mod catalog;
-pub mod checked;
-mod cluster;
-pub mod command;
+// The commands.
+mod basic;
 mod command_line;
-mod demo;
-mod doctor;
-mod front_end;
-pub mod health;
-mod key;
-pub mod local;
+
+// What a program consists of.
+pub mod any_app;
+pub mod catalog;
+mod definition;
+pub mod requests;
+mod runnable;
+
+// Arguments, output and signals of a command.
+pub mod args;
+pub mod command;
 pub mod logging;
-mod manual;
 pub mod naming;
-pub mod node;
-#[cfg(feature = "opentelemetry")]
-mod otlp;
 pub mod output;
+pub mod signals;
+
+// Observing a running cluster.
+pub mod health;
+pub mod reports;
+
+// Running a cluster on this machine.
+pub mod local;
 pub mod place;
 pub mod processes;
+
+// Testing a service.
+pub mod checked;
 mod replica;
-mod roles;
-mod runnable;
-pub mod signals;
-pub mod status;
-pub mod up;
 pub mod versions;
-mod watchdog;
 
 pub use self::any_app::AnyApp;
 pub use self::catalog::Catalog;
-pub use self::command_line::{Command, run};
+pub use self::command_line::run;
+pub use self::definition::Command;
 pub use self::runnable::Runnable;

@@ -246,9 +246,9 @@ pub fn ask_all(options: &ClientOptions, ids: &[u16]) -> Vec<Result<StatusReport,
 }
 
 /// The leader with the highest term, or the node of an unreplicated service.
-pub fn leader_of(reports: &[StatusReport]) -> Option<u16> {
+pub fn leader_of<'a>(reports: impl IntoIterator<Item = &'a StatusReport>) -> Option<u16> {
     let leads = |report: &&StatusReport| report.role == "leader" || report.role == "unreplicated";
-    let leader = reports.iter().filter(leads).max_by_key(|report| report.term)?;
+    let leader = reports.into_iter().filter(leads).max_by_key(|report| report.term)?;
     u16::try_from(leader.node).ok()
 }
 

@@ -7,7 +7,8 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use hovercraft_runtime::client::ConnectError;
+use hovercraft_core::admin::RefusalReason;
+use hovercraft_runtime::client::{ConnectError, OperatorError};
 use hovercraft_runtime::log_output;
 
 use crate::naming::own;
@@ -104,6 +105,36 @@ impl Failure {
 impl From<ConnectError> for Failure {
     fn from(error: ConnectError) -> Self {
         Self::new(format!("cannot create a client: {error}"))
+    }
+}
+
+#[doc(hidden)]
+impl From<OperatorError> for Failure {
+    /// Converts the error into a message for the user. Where possible, adds an explanation and a
+    /// remedy.
+    fn from(error: OperatorError) -> Self {
+        let failure = Self::new(&error);
+        match error {
+            OperatorError::NoReply { .. } => failure
+                .means("The nodes that were asked are not running, do not know this key, or have left the cluster.")
+                .todo("Start the cluster, or add a current member to the configuration."),
+            OperatorError::Refused(refusal) => match refusal.reason {
+                RefusalReason::InvalidCommand => Self::usage(failure.what()),
+                RefusalReason::NoQuorum => failure.todo("Start the nodes that are down, then repeat the command."),
+                RefusalReason::Busy | RefusalReason::NotLeader => failure
+                    .means("The command was repeated until its timeout.")
+                    .todo("Check `hovercraft status`, and repeat the command later."),
+                _ => failure,
+            },
+            OperatorError::Unready { .. } => failure.todo(
+                "If these nodes catch up, raise --timeout: `hovercraft status` shows `applied`, and with --counters \
+                 the transfer of a snapshot. If not, read their logs.",
+            ),
+            OperatorError::NotYet { .. } | OperatorError::Undecided(_) => {
+                failure.todo("Check `hovercraft status`, or repeat the command; repeating it is safe.")
+            }
+            _ => failure,
+        }
     }
 }
 

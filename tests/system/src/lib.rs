@@ -219,6 +219,16 @@ fn status_of(config: &Path, processes: &[(u16, u32)]) -> Value {
     if is_complete { status } else { ask("5") }
 }
 
+/// Repeats `status` until it shows a leader and the members, which an election can delay.
+fn with_members(status: impl Fn() -> Value) -> Value {
+    let mut last = Value::Null;
+    until("`status` shows a leader and the members", || {
+        last = status();
+        last["leader"].is_u64() && last["epoch"].is_u64()
+    });
+    last
+}
+
 /// Whether multicast works on the loopback interface. If not, the test is [skipped](prerequisites).
 pub fn multicast_works() -> bool {
     let group = Group::Multicast {
@@ -463,6 +473,11 @@ impl Up {
     pub fn status(&self) -> Value {
         let processes: Vec<_> = self.ids().into_iter().map(|id| (id, self.pid(id))).collect();
         status_of(&self.config_path(), &processes)
+    }
+
+    /// Output of `hovercraft status --json`, as soon as it shows a leader and the members.
+    pub fn members(&self) -> Value {
+        with_members(|| self.status())
     }
 
     /// Id of the leader. Waits until there is one.

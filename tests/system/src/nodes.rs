@@ -217,12 +217,12 @@ impl Nodes {
         nodes.iter().find(|node| node["node"] == id)?["applied"].as_u64()
     }
 
-    /// Output of `hovercraft cluster members --json`.
+    /// Output of `hovercraft status --json`, as soon as it shows a leader and the members.
     ///
     /// # Panics
-    /// If no node answers.
+    /// If no leader answers.
     pub fn members(&self) -> Value {
-        self.cluster(&["members", "--json"]).json()
+        crate::with_members(|| self.status())
     }
 
     /// Role of a node in the group; `None` if it is not a member.

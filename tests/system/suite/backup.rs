@@ -43,7 +43,7 @@ fn a_backup_from_any_node_can_be_restored_as_a_new_cluster() {
         let new = Up::start(&["--config", &toml]);
         assert_eq!(new.kv(&["get", "key-20"]).good().len(), 2000);
         assert_eq!(new.incr("visits"), "3");
-        let members = new.cluster(&["members", "--json"]).json();
+        let members = new.members();
         assert_eq!(members["members"].as_array().map(Vec::len), Some(5));
         drop(new);
         for path in [&backup, &data] {

@@ -196,7 +196,7 @@ fn a_node_that_lost_its_state_rejoins_as_a_new_incarnation() {
     for incarnation in [2, 3] {
         let mut again = Process::spawn(&mut up.node_command(victim)).expect("the process can be started");
         until("the node is a voter again", || {
-            let members = up.cluster(&["members", "--json"]).json();
+            let members = up.members();
             let members = items(&members["members"]);
             let back = members.iter().find(|member| member["node"] == victim);
             back.is_some_and(|member| member["incarnation"] == incarnation && member["role"] == "voter")

@@ -2,7 +2,7 @@
 
 use std::ffi::OsStr;
 
-use hovercraft_runtime::config::{Durability, FanOut};
+use hovercraft_runtime::config::{ClusterConfig, Durability, FanOut};
 use serde_json::Value;
 use system_tests::nodes::Nodes;
 use system_tests::{Process, Up, fresh_directory, items, local_config, run, unicast_config, until};
@@ -16,7 +16,7 @@ fn nodes(members: &Value) -> Vec<u64> {
 fn members_and_status_list_roles_addresses_and_dead_nodes() {
     let up = Up::with_stable_leader(FanOut::Unicast);
     let leader = u64::from(up.leader());
-    let members = up.cluster(&["members", "--json"]).json();
+    let members = up.members();
     assert_eq!((members["epoch"].as_u64(), members["leader"].as_u64()), (Some(1), Some(leader)));
     assert_eq!(nodes(&members), [1, 2, 3]);
     let config = up.config();
@@ -25,15 +25,25 @@ fn members_and_status_list_roles_addresses_and_dead_nodes() {
         assert_eq!(member["peers"], entry.peers.to_string());
         assert_eq!(member["role"], "voter");
     }
-    let text = up.cluster(&["members"]);
-    assert!(text.good().starts_with(&format!("epoch 1, leader n{leader}\n")), "{text:?}");
+    let path = up.config_path();
+    let status_text = |timeout: &str| run(["status".as_ref(), timeout.as_ref(), "--config".as_ref(), path.as_os_str()]);
+    let text = status_text("--timeout=30");
+    let cluster = members["cluster"].as_str().expect("`cluster` is a string");
+    assert!(text.good().starts_with(&format!("cluster {cluster}, epoch 1, leader n{leader}\n")), "{text:?}");
+
+    // One node is enough to find the others.
+    let first = up.directory.join("first.toml");
+    let only_first = ClusterConfig { nodes: config.nodes[..1].to_vec(), ..config.clone() };
+    std::fs::write(&first, only_first.to_toml()).expect("the file can be written");
+    let found = run(["status", "--json", "--timeout=30", "--config", first.to_str().expect("the path is valid UTF-8")]);
+    let found = found.json();
+    assert_eq!(items(&found["nodes"]).iter().filter(|node| node["reachable"] == true).count(), 3, "{found}");
 
     let victim = up.ids().into_iter().find(|id| u64::from(*id) != leader).expect("there is a follower");
     up.kill(victim);
     let mut status = Value::Null;
-    // The command waits only 500 ms for each member.
     until("both running members answer", || {
-        status = up.cluster(&["status", "--json"]).json();
+        status = up.members();
         let members = items(&status["members"]);
         members.iter().all(|member| member["node"] == victim || member["reachable"] == true)
     });
@@ -42,7 +52,7 @@ fn members_and_status_list_roles_addresses_and_dead_nodes() {
         assert_eq!(member["reachable"], !is_dead, "{member}");
         assert_eq!(member["state"] == "leader", member["node"] == leader, "{member}");
     }
-    let text = up.cluster(&["status"]);
+    let text = status_text("--timeout=3");
     assert!(text.good().contains("unreachable"), "{text:?}");
 }
 
@@ -109,11 +119,14 @@ fn commands_fail_if_no_node_answers() {
     std::fs::create_dir(&directory).expect("the directory can be created");
     let path = directory.join("nobody.toml");
     std::fs::write(&path, local_config(3).to_toml()).expect("the file can be written");
-    for command in ["members", "status", "transfer"] {
-        let arguments = ["cluster", command, "--timeout", "0.5", "--config"].map(OsStr::new);
-        let gone = run(arguments.into_iter().chain([path.as_os_str()]));
-        assert!(gone.bad(1).contains("no node answers"), "{gone:?}");
-    }
+    let ask = |command: &[&str]| {
+        let arguments = command.iter().chain(&["--timeout", "0.5", "--config"]).map(OsStr::new);
+        run(arguments.chain([path.as_os_str()]))
+    };
+    let gone = ask(&["cluster", "transfer"]);
+    assert!(gone.bad(1).contains("no node answers"), "{gone:?}");
+    let gone = ask(&["status"]);
+    assert!(gone.code == Some(1) && gone.stdout.contains("no node answers"), "{gone:?}");
     _ = std::fs::remove_dir_all(&directory);
 }
 
@@ -195,7 +208,7 @@ fn a_voter_and_a_learner_can_be_added() {
         })
         .into();
     until("node 4 is a voter and node 5 a learner", || {
-        let members = up.cluster(&["members", "--json"]).json();
+        let members = up.members();
         let role = |node: u64| {
             let members = items(&members["members"]);
             members.iter().find(|member| member["node"] == node).map(|member| member["role"].clone())

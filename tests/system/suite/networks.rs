@@ -306,7 +306,7 @@ fn status() -> Value {
 }
 
 fn members() -> String {
-    on_clients(|| run(["cluster", "members", "--config", CONFIG, "--json"])).stdout
+    status()["members"].to_string()
 }
 
 /// Waits until every node receives further multicast of clients, and every follower that of the

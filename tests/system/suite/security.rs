@@ -167,7 +167,7 @@ fn the_program_of_another_user_has_no_access() {
     for command in [
         &["kv", "get", "secret", "--timeout", "1"][..],
         &["status"],
-        &["cluster", "members", "--timeout", "1"],
+        &["cluster", "wait", "--timeout", "1"],
         &["cluster", "remove", "3", "--timeout", "1"],
         &["cluster", "transfer", "2", "--timeout", "1"],
         &["cluster", "backup", &backup, "--timeout", "1"],
@@ -176,7 +176,7 @@ fn the_program_of_another_user_has_no_access() {
         assert_eq!(result.code, Some(1), "{command:?}: {result:?}");
         assert!(!result.stdout.contains("s3cr3t"));
     }
-    assert_eq!(up.cluster(&["members", "--json"]).json()["members"].as_array().map(Vec::len), Some(3));
+    assert_eq!(up.members()["members"].as_array().map(Vec::len), Some(3));
 }
 
 /// Another user has prepared the temporary directory before an administrator starts a node.
@@ -244,21 +244,22 @@ fn a_key_gives_only_its_rights() {
         let refused = run(command.iter().copied().chain(["--config", &writer, "--timeout", "30"]));
         assert!(refused.bad(1).contains(cause) && refused.stdout.is_empty(), "{refused:?}");
     };
-    for command in [&["status"][..], &["cluster", "status"], &["cluster", "wait"]] {
-        says(command, "no right to operate");
-    }
+    says(&["cluster", "wait"], "no right to operate");
+    // Any key may ask for the members, but for nothing else about them.
+    let limited = run(["status", "--config", &writer, "--timeout", "30"]);
+    assert!(limited.bad(1).contains("no right to operate"), "{limited:?}");
+    assert_eq!(limited.stdout.matches("voter").count(), 3, "{limited:?}");
+    assert!(!limited.stdout.contains("unreachable") && !limited.stdout.contains("applied"), "{limited:?}");
     assert!(run(["doctor", "--config", &writer, "--json"]).stdout.contains("no right to operate"));
     up.cluster(&["revoke", "writer"]).good();
     up.cluster(&["wait", "--timeout", "60"]).good();
-    for command in [&["kv", "set", "a", "4"][..], &["status"], &["cluster", "members"]] {
+    for command in [&["kv", "set", "a", "4"][..], &["status"], &["cluster", "transfer"]] {
         says(command, "is revoked");
     }
     assert_eq!(run(["kv", "--timeout=30", "--config", &reader, "get", "a"]).good(), "3");
     up.cluster(&["revoke", "writer", "--undo"]).good();
     until("all nodes accept the key", || run(["kv", "--config", &writer, "set", "a", "5"]).code == Some(0));
-    until("all nodes are members", || {
-        up.cluster(&["members", "--json"]).json()["members"].as_array().map(Vec::len) == Some(3)
-    });
+    until("all nodes are members", || up.members()["members"].as_array().map(Vec::len) == Some(3));
 }
 
 #[test]
@@ -274,7 +275,7 @@ fn a_key_warns_before_it_expires_and_then_names_the_cause() {
     });
     let warned = run(["kv", "--timeout=30", "--config", &soon, "set", "a", "1"]);
     assert!(warned.code == Some(0) && warned.stderr.contains("expires in 24 hours"), "{warned:?}");
-    for command in [&["kv", "get", "a"][..], &["status"], &["cluster", "members"], &["bench", "run"]] {
+    for command in [&["kv", "get", "a"][..], &["status"], &["cluster", "transfer"], &["bench", "run"]] {
         let refused = run(command.iter().copied().chain(["--config", &past]));
         assert!(refused.bad(1).contains("has expired") && refused.stdout.is_empty(), "{refused:?}");
     }
@@ -289,7 +290,7 @@ fn a_configuration_that_another_user_can_write_is_refused() {
     let chosen = scratch.path("chosen");
     std::fs::write(format!("{directory}/default.toml"), format!("runtime_dir = {chosen:?}")).unwrap();
     std::fs::set_permissions(&directory, std::fs::Permissions::from_mode(0o777)).unwrap();
-    for command in [&["kv", "get", "a"][..], &["status"], &["cluster", "members"], &["doctor"], &["up"]] {
+    for command in [&["kv", "get", "a"][..], &["status"], &["cluster", "transfer"], &["doctor"], &["up"]] {
         let refused = run_in(scratch.path("").as_ref(), command);
         assert!(refused.code != Some(0) && refused.stderr.contains("another user can write to it"), "{refused:?}");
     }

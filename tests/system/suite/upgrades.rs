@@ -533,7 +533,7 @@ impl Cluster {
     fn assert_replicas_agree(&self) -> Option<u64> {
         let applied = (1..=3).filter_map(|id| self.nodes.applied(id)).max();
         until("all replicas are confirmed", || {
-            let status = self.nodes.cluster(&["status", "--json"]).json();
+            let status = self.nodes.members();
             let members = items(&status["members"]);
             assert!(members.iter().all(|member| member["affected_from"].is_null()), "{status}");
             members.iter().all(|member| member["confirmed"].as_u64() >= applied)

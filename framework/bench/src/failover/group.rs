@@ -7,7 +7,7 @@ use crate::measure::outage::{Fault, Outage};
 use hovercraft_commands::local::LocalCluster;
 use hovercraft_commands::output::Failure;
 use hovercraft_commands::processes::{Event, Events, NodeCommand, Process};
-use hovercraft_commands::status::counter;
+use hovercraft_commands::reports::counter;
 use hovercraft_core::NodeId;
 use hovercraft_core::membership::MemberRole;
 use hovercraft_core::node::StatusReport;

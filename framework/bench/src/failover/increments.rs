@@ -7,9 +7,10 @@ use crate::measure::generator::{Ended, Request, Requests};
 use crate::measure::outage::Answered;
 use history::linearizability::increments::{Increment, Totals};
 use hovercraft_commands::any_app::{AnyApp, CounterRequests};
-use hovercraft_commands::catalog::{catalog, missing_requests};
+use hovercraft_commands::catalog::catalog;
 use hovercraft_commands::output::Failure;
 use hovercraft_commands::processes::NodeCommand;
+use hovercraft_commands::requests::missing_requests;
 use hovercraft_runtime::client::{Client, Kind, NotExecuted, Outcome};
 
 use crate::workload::{Part, Workload, WorkloadOptions, workloads};

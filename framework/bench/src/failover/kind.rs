@@ -1,7 +1,7 @@
 //! The faults that `bench failover` injects.
 
 use clap::ValueEnum;
-use hovercraft_commands::up::ModeArg;
+use hovercraft_commands::args::ModeArg;
 use serde::Serialize;
 
 /// A fault.

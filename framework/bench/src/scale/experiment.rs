@@ -2,9 +2,9 @@
 
 use crate::measure::load::Pace;
 use crate::measure::verdict::Demands;
+use hovercraft_commands::args::{DurabilityArg, ModeArg};
 use hovercraft_commands::output::{Failure, counted, grouped, tell};
 use hovercraft_commands::processes::Events;
-use hovercraft_commands::up::{DurabilityArg, ModeArg};
 use serde_json::{Value, json};
 
 use super::gains::{Gains, Measurement, Rounds};

@@ -19,9 +19,9 @@ use std::process::ExitCode;
 
 use crate::measure::chart::ChartError;
 use crate::measure::machine::Machine;
+use hovercraft_commands::args::{DurabilityArg, ModeArg};
 use hovercraft_commands::output::{Failure, say};
 use hovercraft_commands::processes::Events;
-use hovercraft_commands::up::{DurabilityArg, ModeArg};
 use serde_json::Value;
 
 use self::experiment::Experiment;

@@ -5,9 +5,9 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use hovercraft_commands::Command;
+use hovercraft_commands::args::ServiceArgs;
 use hovercraft_commands::command::ClientArgs;
 use hovercraft_commands::logging;
-use hovercraft_commands::node::ServiceArgs;
 use hovercraft_commands::output::{Failure, say};
 use hovercraft_commands::signals::StopSignals;
 

@@ -1,7 +1,7 @@
 //! Options that select a simulated run, or override the random choices that its seed makes.
 
+use hovercraft_commands::args::ModeArg;
 use hovercraft_commands::output::Failure;
-use hovercraft_commands::up::ModeArg;
 use simulator::Simulation;
 use simulator::swarm::{Case, Overrides};
 

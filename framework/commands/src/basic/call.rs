@@ -2,8 +2,8 @@
 
 use std::process::ExitCode;
 
+use crate::args::ServiceArgs;
 use crate::command::ClientArgs;
-use crate::node::ServiceArgs;
 use crate::output::{Failure, read_stdin, say_value};
 
 /// Send one request to the cluster, and print the reply.

@@ -7,7 +7,6 @@ use std::{fs, io};
 use clap_complete::aot::{Shell, generate};
 use hovercraft_runtime::trusted;
 
-use crate::command_line::own_definition;
 use crate::naming::program_name;
 use crate::output::{Failure, say, say_bytes};
 
@@ -29,16 +28,16 @@ pub(crate) struct Pages {
     directory: PathBuf,
 }
 
-pub(crate) fn completions(Completions { shell }: Completions) -> Result<ExitCode, Failure> {
+pub(crate) fn completions(Completions { shell }: Completions, mut program: clap::Command) -> Result<ExitCode, Failure> {
     // The generator panics if it cannot write, so it gets a buffer.
     let mut script = Vec::new();
-    generate(shell, &mut own_definition(), program_name(), &mut script);
+    generate(shell, &mut program, program_name(), &mut script);
     say_bytes(&script);
     Ok(ExitCode::SUCCESS)
 }
 
-pub(crate) fn pages(Pages { directory }: Pages) -> Result<ExitCode, Failure> {
-    let mut program = own_definition().disable_help_subcommand(true);
+pub(crate) fn pages(Pages { directory }: Pages, program: clap::Command) -> Result<ExitCode, Failure> {
+    let mut program = program.disable_help_subcommand(true);
     program.build();
     let written = trusted::create_directory(&directory).and_then(|()| write(&program, &directory));
     written.map_err(|error| Failure::new(format!("cannot write to {}: {error}", directory.display())))?;

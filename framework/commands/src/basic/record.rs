@@ -1,13 +1,11 @@
 //! `hovercraft record`: writes the file of the present version.
 
-use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::ExitCode;
 
-use super::{Candidate, DIRECTORY, compare, draw, path, read};
-use crate::any_app::Draw;
-use crate::node::ServiceArgs;
+use crate::args::ServiceArgs;
 use crate::output::{Failure, say};
+use crate::versions::{DIRECTORY, record};
 
 /// Record the present version of the service, so that a test can check later code against it.
 ///
@@ -37,33 +35,4 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let candidate = app.candidate.as_ref().ok_or_else(|| Failure::usage("this service runs only in a node"))?;
     say(record(candidate, &app.name, app.requests.as_ref(), &args.directory, args.force)?);
     Ok(ExitCode::SUCCESS)
-}
-
-/// Writes a file that records how the service's present version behaves. If that file exists and
-/// `force` is false, checks the current code against it instead. Returns the report for the user.
-pub(super) fn record(
-    candidate: &Candidate,
-    name: &str,
-    requests: Option<&Draw>,
-    directory: &Path,
-    force: bool,
-) -> Result<String, Failure> {
-    let version = candidate.version();
-    let file = path(directory, version);
-    // A replay decides, not the bytes: other random requests are no change of the service.
-    if file.exists() && !force {
-        compare(candidate, name, &read(&file, version)?, directory)?;
-        return Ok(format!("kept {}: today's code matches it", file.display()));
-    }
-    let recording = draw::draw(candidate, name, requests)?;
-    let text = recording.to_string();
-    fs::create_dir_all(directory)
-        .and_then(|()| fs::write(&file, &text))
-        .map_err(|error| Failure::new(format!("cannot write {}: {error}", file.display())))?;
-    Ok(format!(
-        "recorded version {version} of {name} in {} ({} kB); commit this file\n{}",
-        file.display(),
-        text.len().div_ceil(1000),
-        recording.summary()
-    ))
 }

@@ -17,9 +17,9 @@ use rand::rngs::SmallRng;
 
 use super::load::{CheckedClient, CheckedLoad, ClientHistory, Judgement};
 use super::recorded::{Executed, HEAD_LEN, OPERATION, Place, RECORD, join, split};
-use crate::any_app::Draw;
 use crate::output::Failure;
 use crate::replica::{Call, Replica};
+use crate::requests::Draw;
 
 /// The workload of `demo` for a service without a check of its own. It sends random requests, and
 /// verifies the replies by replaying the recorded calls on a new copy of the service.

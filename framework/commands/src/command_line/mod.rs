@@ -8,10 +8,12 @@ use std::sync::OnceLock;
 use clap::ArgMatches;
 use hovercraft_core::Format;
 
+use crate::basic::{call, cluster, demo, doctor, key, manual, node, record, roles, status, up};
 use crate::catalog::{CATALOG, Catalog, catalog};
+use crate::definition::Command;
 use crate::naming::{self, program_name};
 use crate::output::{self, Failure};
-use crate::{call, cluster, demo, doctor, key, manual, node, processes, roles, status, up, versions};
+use crate::processes;
 
 /// Name and version of this library, as `--version` prints them.
 const LIBRARY: &str = concat!("HovercRaft ", env!("CARGO_PKG_VERSION"));
@@ -19,53 +21,9 @@ const LIBRARY: &str = concat!("HovercRaft ", env!("CARGO_PKG_VERSION"));
 /// All commands of this process. They are set once, when the program starts.
 static COMMANDS: OnceLock<Vec<Command>> = OnceLock::new();
 
-type Run = Box<dyn Fn(&ArgMatches) -> Result<ExitCode, Failure> + Send + Sync>;
-
-/// A command of a program, such as `status`.
-pub struct Command {
-    name: &'static str,
-    add_arguments: fn(clap::Command) -> clap::Command,
-    adapt: fn(clap::Command) -> clap::Command,
-    run: Run,
-}
-
-impl Command {
-    /// Creates a command. `A` defines its arguments, and the documentation of `A` is its help.
-    pub fn new<A: clap::Args + 'static>(name: &'static str, run: fn(A) -> Result<ExitCode, Failure>) -> Self {
-        let run = move |matches: &ArgMatches| run(A::from_arg_matches(matches).map_err(Failure::usage)?);
-        Self { name, add_arguments: A::augment_args, adapt: |command| command, run: Box::new(run) }
-    }
-
-    /// Sets a function that adapts the definition to the program, for example to hide options. It
-    /// is called when the [`catalog`] is complete.
-    #[must_use]
-    pub fn adapted(self, adapt: fn(clap::Command) -> clap::Command) -> Self {
-        Self { adapt, ..self }
-    }
-
-    /// Creates a hidden placeholder for a command whose cargo feature, of the same name, is
-    /// disabled. It accepts any arguments, and fails with a message that names the feature.
-    fn left_out(name: &'static str) -> Self {
-        let fail = move |_: &ArgMatches| {
-            Err(Failure::usage(format!("this program was built without the command `{name}`"))
-                .todo(format!("Build it with the feature `{name}` of the crate `hovercraft`.")))
-        };
-        let accept_all = |command: clap::Command| {
-            let all = clap::Arg::new("arguments").num_args(0..).allow_hyphen_values(true).hide(true);
-            let about = format!("Needs the feature `{}` of the crate `hovercraft`", command.get_name());
-            command.about(about).arg(all).disable_help_flag(true).hide(true)
-        };
-        Self { name, add_arguments: accept_all, adapt: |command| command, run: Box::new(fail) }
-    }
-
-    fn definition(&self) -> clap::Command {
-        (self.adapt)((self.add_arguments)(clap::Command::new(self.name)))
-    }
-}
-
 /// Returns the basic commands and the program's `additional` ones, in the order of the help.
 fn all_commands(mut additional: Vec<Command>) -> Vec<Command> {
-    let mut optional = |name| match additional.iter().position(|command| command.name == name) {
+    let mut optional = |name| match additional.iter().position(|command| command.name() == name) {
         Some(position) => additional.remove(position),
         None => Command::left_out(name),
     };
@@ -85,12 +43,15 @@ fn all_commands(mut additional: Vec<Command>) -> Vec<Command> {
         Command::new("doctor", |args| doctor::run(&args)),
         Command::new("cluster", |args| cluster::run(&args)),
         Command::new("key", |args| key::run(&args)),
-        Command::new("record", |args| versions::command::run(&args)),
+        Command::new("record", |args| record::run(&args)),
         optional("sim"),
         optional("bench"),
     ];
     all.append(&mut additional);
-    all.extend([Command::new("completions", manual::completions), Command::new("manual", manual::pages)]);
+    all.extend([
+        Command::new("completions", |args| manual::completions(args, own_definition())),
+        Command::new("manual", |args| manual::pages(args, own_definition())),
+    ]);
     all
 }
 
@@ -110,17 +71,18 @@ pub fn run(name: String, mut catalog: Catalog, arguments: Vec<OsString>) -> Exit
         Err(message) => Ok(explain_usage(&message)),
     };
     #[cfg(feature = "opentelemetry")]
-    crate::otlp::flush();
+    crate::logging::otlp::flush();
     output::finish(result.unwrap_or_else(|failure: Failure| failure.report()))
 }
 
 /// Runs the command that the parsed arguments name.
 fn dispatch(commands: &[Command], matches: &ArgMatches) -> Result<ExitCode, Failure> {
     let (name, matches) = matches.subcommand().expect("the definition requires a command");
-    let command = commands.iter().find(|command| command.name == name).expect("the definition has only these commands");
+    let command =
+        commands.iter().find(|command| command.name() == name).expect("the definition has only these commands");
     let mut levels = std::iter::successors(Some(matches), |level| Some(level.subcommand()?.1));
     let is_json = levels.any(|level| matches!(level.try_get_one("json"), Ok(Some(true))));
-    (command.run)(matches).inspect_err(|failure| {
+    command.run(matches).inspect_err(|failure| {
         if is_json {
             failure.say_as_json();
         }
@@ -128,7 +90,7 @@ fn dispatch(commands: &[Command], matches: &ArgMatches) -> Result<ExitCode, Fail
 }
 
 /// Returns the clap definition of the running program's command line.
-pub(crate) fn own_definition() -> clap::Command {
+fn own_definition() -> clap::Command {
     definition(COMMANDS.get().map_or(&[], Vec::as_slice))
 }
 

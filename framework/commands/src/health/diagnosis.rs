@@ -13,8 +13,9 @@ use hovercraft_runtime::metrics::telemetry::{STAGES, TOTAL, stage_name};
 use super::finding::Finding;
 use super::finding::Severity::{Advice, Critical, Warning};
 use super::interval::{Activity, Interval};
-use super::outage::outage;
+use super::outage::{NOT_SERVING, START_IT, halt_remedy, outage};
 use crate::output::{counted, short_bytes, short_time};
+use crate::reports::{counter, describe_quota, waits};
 
 /// Longest median time of a sync on a healthy disk.
 pub(crate) const SYNC_MAX: Duration = Duration::from_millis(25);
@@ -26,14 +27,9 @@ const SKEW_MAX: f64 = 2.0;
 
 /// Name under which the health diagnosis reports an overload.
 pub const OVERLOADED: &str = "Overloaded";
-/// Name of the finding that the cluster does not serve.
-pub(super) const NOT_SERVING: &str = "NotServing";
 /// Findings that an outage replaces, because it lists their facts or implies them.
 const PART_OF_OUTAGE: [&str; 7] =
     ["NodeDown", "NodeWaiting", "NodeBehind", "ServiceHalted", "LeaderFlapping", "OperationsSlow", OVERLOADED];
-/// The remedy for a process that does not answer.
-pub(super) const START_IT: &str =
-    "Read its log, and start it. If it runs, check its address, its key file and the firewall.";
 
 /// Whether less than a tenth of a disk is available.
 pub(crate) fn is_nearly_full(available: u64, size: u64) -> bool {
@@ -156,14 +152,6 @@ fn halted(node: &Activity) -> Option<Finding> {
     Some(Critical.of("ServiceHalted", what).todo(halt_remedy(&node.now, index)))
 }
 
-pub(super) fn halt_remedy(report: &StatusReport, index: u64) -> String {
-    if report.has_upgrade_failed() {
-        "This entry changes the version. Read the log, and install a program with a corrected migration.".to_owned()
-    } else {
-        format!("Read the log. If all nodes have panicked, run `hovercraft cluster skip {index}`.")
-    }
-}
-
 /// Reports a node whose program is too old for the cluster's active data format. Such a node may no
 /// longer understand the leader, and then cannot learn of the format change.
 fn outdated(leader: &StatusReport, node: &Activity) -> Option<Finding> {
@@ -199,7 +187,7 @@ fn behind(node: &Activity) -> Option<Finding> {
 
 fn slow_disk(node: &Activity) -> Option<Finding> {
     let id = node.now.node;
-    let has_waited = crate::status::counter(&node.before, "disk.batches_waiting") > 0;
+    let has_waited = counter(&node.before, "disk.batches_waiting") > 0;
     let hangs = has_waited && node.increase("process.uptime_us") > 0 && node.increase("disk.batches_written") == 0;
     let what = match node.histogram("disk.sync_duration").quantile(0.5) {
         Some(median) if median > SYNC_MAX => format!("a sync takes {} on the disk of n{id}", short_time(median)),
@@ -239,7 +227,7 @@ fn quota_nearly_full(leader: &StatusReport) -> Option<Finding> {
     } else {
         "Delete data, or enlarge the disks; the default quota follows their size."
     };
-    Some(Warning.of("QuotaNearlyFull", crate::cluster::quota::describe(quota)).todo(todo))
+    Some(Warning.of("QuotaNearlyFull", describe_quota(quota)).todo(todo))
 }
 
 /// Reports a node that would run out of disk space before the tables reach the quota.
@@ -368,13 +356,6 @@ fn elections(interval: &Interval) -> Option<Finding> {
     let won = interval.increase("node.elections_won");
     let todo = "Read the logs of the former leaders. `hovercraft top` shows what started each election.";
     (won > 1).then(|| Warning.of("LeaderFlapping", format!("the leader has changed {won} times")).todo(todo))
-}
-
-/// Formats how long work has recently waited on a node.
-pub fn waits(report: &StatusReport) -> String {
-    let time = |micros: u32| short_time(Duration::from_micros(micros.into()));
-    let waits = report.waits;
-    format!("socket {}, disk {}, service {}", time(waits.socket_us), time(waits.disk_us), time(waits.service_us))
 }
 
 /// Returns a finding if one of `reports` shows an overload. It has a line with the waits of each

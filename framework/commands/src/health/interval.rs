@@ -2,7 +2,7 @@
 
 use hovercraft_core::node::{Histogram, StatusReport};
 
-use crate::status::counter;
+use crate::reports::counter;
 
 /// The activity of a cluster between two successive polls of its status reports.
 #[derive(Clone, Debug, Default)]

@@ -12,7 +12,7 @@ use r2p2_udp::wall_time;
 use super::diagnosis::two_clusters;
 use super::interval::{Activity, Interval};
 use crate::output::Failure;
-use crate::status::{counter, roles};
+use crate::reports::counter;
 
 /// Time limit for a report.
 const TIMEOUT: Duration = Duration::from_secs(1);
@@ -134,6 +134,15 @@ impl Observer {
         self.nodes.extend(rest);
         Ok(interval)
     }
+}
+
+/// Names and addresses of the aggregator, the gateway and the router, if the configuration has
+/// them.
+pub(crate) fn roles(config: &ClusterConfig) -> impl Iterator<Item = (&'static str, Address)> {
+    let aggregator = config.aggregator().map(|address| ("aggregator", address));
+    let gateway = config.gateway.map(|gateway| ("gateway", gateway.address));
+    let router = config.router.as_ref().map(|router| ("router", router.address));
+    aggregator.into_iter().chain(gateway).chain(router)
 }
 
 fn ask_node(operator: &mut Operator, address: Address, last: &Interval) -> Result<Activity, OperatorError> {

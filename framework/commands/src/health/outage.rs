@@ -7,9 +7,15 @@ use std::time::Duration;
 
 use hovercraft_core::node::{STALL_MAX, StatusReport};
 
-use super::diagnosis::{NOT_SERVING, START_IT, halt_remedy};
 use super::finding::{Finding, Severity};
 use crate::output::short_time;
+use crate::reports::waits;
+
+/// Name of the finding that the cluster does not serve.
+pub(super) const NOT_SERVING: &str = "NotServing";
+/// The remedy for a process that does not answer.
+pub(super) const START_IT: &str =
+    "Read its log, and start it. If it runs, check its address, its key file and the firewall.";
 
 /// Returns a finding if the cluster does not serve. Its first line is a summary, and each node has
 /// a further line, with indented details. `silent` has the nodes that sent no report.
@@ -46,7 +52,7 @@ pub(crate) fn outage(reports: &[&StatusReport], silent: &[u32]) -> Option<Findin
 
 /// A leader that orders nothing looks idle to its followers, so they count only if no leader
 /// answers. It may be out of reach only from this machine.
-pub(crate) fn serves(reports: &[&StatusReport]) -> bool {
+fn serves(reports: &[&StatusReport]) -> bool {
     let term = reports.iter().map(|report| report.term).max();
     match reports.iter().find(|report| report.role == "leader" && Some(report.term) == term) {
         Some(leader) => leader.is_serving,
@@ -64,13 +70,21 @@ fn describe(report: &StatusReport) -> String {
         return format!("n{node} is not ready: its service has panicked on entry {index}\n  {remedy}");
     }
     if stalled >= STALL_MAX && report.not_ready.is_none() {
-        let waits = super::waits(report);
+        let waits = waits(report);
         return format!("n{node} has executed nothing for {}\n  {position}\n  waits: {waits}", short_time(stalled));
     }
     match report.unready() {
         Some(reason) if !can_vote(report) => format!("n{node} is not ready: {reason}"),
         Some(reason) => format!("n{node} is not ready: {reason}\n  {position}"),
         None => format!("n{node} reports no fault\n  {position}"),
+    }
+}
+
+pub(super) fn halt_remedy(report: &StatusReport, index: u64) -> String {
+    if report.has_upgrade_failed() {
+        "This entry changes the version. Read the log, and install a program with a corrected migration.".to_owned()
+    } else {
+        format!("Read the log. If all nodes have panicked, run `hovercraft cluster skip {index}`.")
     }
 }
 

@@ -1,5 +1,8 @@
 //! Log lines of nodes and network roles, on standard error.
 
+#[cfg(feature = "opentelemetry")]
+pub(crate) mod otlp;
+
 use std::io::{self, Write};
 use std::sync::Once;
 
@@ -43,7 +46,7 @@ fn install(level: LevelFilter) {
     let lines = tracing_subscriber::fmt::layer().with_writer(Line::default).with_ansi(false).log_internal_errors(false);
     let subscriber = tracing_subscriber::registry().with(filter).with(lines);
     #[cfg(feature = "opentelemetry")]
-    let subscriber = subscriber.with(crate::otlp::Exporter::start().unwrap_or_else(|error| {
+    let subscriber = subscriber.with(otlp::Exporter::start().unwrap_or_else(|error| {
         crate::output::tell(format_args!("warning: traces are not exported: {error}"));
         None
     }));

@@ -45,11 +45,11 @@ enum Item {
 
 /// The `tracing` layer that collects the spans of sampled operations for export to an OpenTelemetry
 /// collector.
-pub(crate) struct Exporter(&'static SyncSender<Item>);
+pub(super) struct Exporter(&'static SyncSender<Item>);
 
 impl Exporter {
     /// Starts the export if `OTEL_EXPORTER_OTLP_ENDPOINT` is set.
-    pub(crate) fn start() -> Result<Option<Self>, Box<dyn Error>> {
+    pub(super) fn start() -> Result<Option<Self>, Box<dyn Error>> {
         let endpoint = env::var("OTEL_EXPORTER_OTLP_ENDPOINT").unwrap_or_default();
         if endpoint.is_empty() {
             return Ok(None);

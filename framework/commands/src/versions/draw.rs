@@ -11,10 +11,9 @@ use rand::{Rng, SeedableRng};
 use super::recording::{Part, Recording, Step};
 use super::replay::{Course, is_same, replay};
 use super::trial::{COPIES, Candidate, Trial, panic_among, write};
-use crate::any_app::Draw;
-use crate::catalog::missing_requests;
 use crate::output::Failure;
 use crate::replica::{Call, Replica};
+use crate::requests::{Draw, missing_requests};
 
 /// Number of parts in the random history of calls that is recorded for a service version, to test
 /// later code against. Each part ends with a snapshot.

@@ -13,9 +13,8 @@
 //! | `draw` | makes a recording |
 //! | `replay` | compares today's code with a recording |
 //!
-//! Only this module and `command` use files. The others are deterministic if the service is.
+//! Only this module uses files. The others are deterministic if the service is.
 
-pub(crate) mod command;
 mod draw;
 mod recording;
 mod replay;
@@ -30,9 +29,10 @@ use std::{fs, io};
 use self::recording::Recording;
 pub use self::trial::Candidate;
 use crate::output::Failure;
+use crate::requests::Draw;
 
 /// The directory that `record` uses unless it is given another one.
-const DIRECTORY: &str = "versions";
+pub(crate) const DIRECTORY: &str = "versions";
 
 /// Checks today's code against every recorded version in `directory`.
 ///
@@ -55,6 +55,35 @@ pub fn check(candidate: &Candidate, directory: &Path) -> Result<(), Failure> {
     Err(Failure::new(format!("version {version} is not recorded: there is no {}", path(directory, version).display()))
         .means("Without this file, no test notices a later change that breaks a cluster of this version.")
         .todo(format!("Run `{}`, and commit the file.", record_command(directory))))
+}
+
+/// Writes a file that records how the service's present version behaves. If that file exists and
+/// `force` is false, checks the current code against it instead. Returns the report for the user.
+pub(crate) fn record(
+    candidate: &Candidate,
+    name: &str,
+    requests: Option<&Draw>,
+    directory: &Path,
+    force: bool,
+) -> Result<String, Failure> {
+    let version = candidate.version();
+    let file = path(directory, version);
+    // A replay decides, not the bytes: other random requests are no change of the service.
+    if file.exists() && !force {
+        compare(candidate, name, &read(&file, version)?, directory)?;
+        return Ok(format!("kept {}: today's code matches it", file.display()));
+    }
+    let recording = draw::draw(candidate, name, requests)?;
+    let text = recording.to_string();
+    fs::create_dir_all(directory)
+        .and_then(|()| fs::write(&file, &text))
+        .map_err(|error| Failure::new(format!("cannot write {}: {error}", file.display())))?;
+    Ok(format!(
+        "recorded version {version} of {name} in {} ({} kB); commit this file\n{}",
+        file.display(),
+        text.len().div_ceil(1000),
+        recording.summary()
+    ))
 }
 
 /// Replays `recording`, which was read from `directory`, on the current code. The error explains

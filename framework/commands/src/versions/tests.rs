@@ -138,7 +138,7 @@ impl Directory {
 
     fn record<K: 'static, S: Subject<K> + Default + 'static>(&self, force: bool) -> Result<String, String> {
         let candidate = Candidate::new(Arc::new(S::default));
-        command::record(&candidate, "leases", None, &self.0, force).map_err(|failure| failure.to_string())
+        record(&candidate, "leases", None, &self.0, force).map_err(|failure| failure.to_string())
     }
 
     fn check<K: 'static, S: Subject<K> + Default + 'static>(&self) -> Result<(), String> {

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use hovercraft_commands::health::{Activity, Finding, Interval, diagnose};
-use hovercraft_commands::status::REPLIES;
+use hovercraft_commands::reports::REPLIES;
 use hovercraft_core::node::CounterValue;
 use ratatui::termion::event::Key;
 

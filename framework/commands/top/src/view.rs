@@ -1,8 +1,8 @@
 //! Draws the model. Everything about three nodes fits into 80 columns and 24 lines.
 
-use hovercraft_commands::health::{Activity, OVERLOADED, Severity, waits};
+use hovercraft_commands::health::{Activity, OVERLOADED, Severity};
 use hovercraft_commands::output::{grouped, short_bytes, short_time};
-use hovercraft_commands::status::{REPLIES, counts_drops};
+use hovercraft_commands::reports::{REPLIES, counts_drops, waits};
 use hovercraft_core::node::Histogram;
 use hovercraft_runtime::metrics::telemetry::{STAGES, TOTAL, stage_name};
 use ratatui::Frame;

@@ -8,7 +8,7 @@ use crate::id::{MemberId, NodeId};
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum ChangeError {
     /// The group has no such node.
-    #[error("there is no node {0} in this group; `hovercraft cluster members` lists the members")]
+    #[error("there is no node {0} in this group; `hovercraft status` lists the members")]
     Unknown(NodeId),
     /// The node is a member already.
     #[error("{0:?} is a member already; remove it first, or choose another id")]
@@ -50,6 +50,6 @@ pub enum ChangeError {
     #[error("a group has at most {max} members, learners included; remove one first", max = super::MEMBERS_MAX)]
     Full,
     /// The member is not a voter.
-    #[error("{0:?} is not a voter, so it cannot lead; `hovercraft cluster members` shows its role")]
+    #[error("{0:?} is not a voter, so it cannot lead; `hovercraft status` shows its role")]
     NotVoter(MemberId),
 }

@@ -39,7 +39,7 @@ pub enum OperatorError {
     /// The group has no leader, so nothing can be changed.
     #[error(
         "the group (membership epoch {epoch}) has no leader; a majority of its voters must be running, see \
-         `hovercraft cluster status`"
+         `hovercraft status`"
     )]
     NoLeader {
         /// Epoch of the newest known membership.
@@ -88,9 +88,7 @@ pub enum OperatorError {
     )]
     TwoClusters([(ClusterId, Address); 2]),
     /// The node that a command was to add or remove has had another incarnation since it started.
-    #[error(
-        "the group has added or removed {0} meanwhile; check `hovercraft cluster members` before you repeat the command"
-    )]
+    #[error("the group has added or removed {0} meanwhile; check `hovercraft status` before you repeat the command")]
     OtherIncarnation(NodeId),
     /// Recovery is refused, because a node knows a leader.
     #[error(
@@ -110,7 +108,7 @@ pub enum OperatorError {
     NotCommitted,
     /// The membership change has started, but is not complete within the time limit.
     #[error(
-        "the change has started but is not complete yet (membership epoch {epoch}); `hovercraft cluster members` \
+        "the change has started but is not complete yet (membership epoch {epoch}); `hovercraft status` \
          shows its progress"
     )]
     NotYet {
@@ -213,7 +211,7 @@ pub enum BackupError {
     #[error("cannot store the backup: {}. If room is missing, make some, and go on with `--resume`", .0.detail())]
     Storage(#[from] StorageError),
     /// The requested node is no member.
-    #[error("there is no such node in this cluster; `hovercraft cluster members` lists the nodes")]
+    #[error("there is no such node in this cluster; `hovercraft status` lists the nodes")]
     NoSuchNode,
     /// No node is known to have all acknowledged writes.
     #[error(

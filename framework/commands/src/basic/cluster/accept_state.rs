@@ -42,9 +42,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let (clock, end) = (Clock::new(), Instant::ZERO + contact.timeout);
     let membership = contact.operator.members(contact.timeout)?.membership;
     let Some((_, chosen)) = membership.of_node(node) else {
-        return Err(
-            Failure::new(format!("{node} is not a member")).todo("`hovercraft cluster members` lists the nodes.")
-        );
+        return Err(Failure::new(format!("{node} is not a member")).todo("`hovercraft status` lists the nodes."));
     };
     let chosen = contact.operator.status(chosen.addresses.requests, contact.timeout)?;
     if chosen.diverged_at.is_some() {
@@ -55,7 +53,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let is_held = |at| contact.operator.status(at, MEMBER_TIMEOUT).is_ok_and(|status| status.is_repair_held);
     if chosen.disputed_at.is_none() && !membership.members.values().map(|of| of.addresses.requests).any(is_held) {
         return Err(Failure::new("no replica waits for a decision about its state, so nothing was changed")
-            .todo("`hovercraft cluster status` shows which replicas differ."));
+            .todo("`hovercraft status` shows which replicas differ."));
     }
     let transfer = AdminCommand::Transfer(node.into());
     contact.operator.carry_out(&transfer, contact.timeout, |report| report.leader == Some(node))?;
@@ -76,7 +74,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         }
         if clock.now() >= end {
             return Err(Failure::new(format!("these replicas still report a difference: {}", differ.join(", ")))
-                .todo("A large state takes longer. `hovercraft cluster status` shows the progress."));
+                .todo("A large state takes longer. `hovercraft status` shows the progress."));
         }
         contact.operator.pause()?;
     };

@@ -7,10 +7,10 @@ use hovercraft_core::membership::MemberRole;
 use hovercraft_core::{Addresses, NodeId};
 use hovercraft_runtime::config::look_up;
 
-use super::contact::{Contact, Options, name, parse_node};
-use super::members;
+use super::contact::{Contact, Options, parse_node};
 use crate::command::within;
 use crate::output::{Failure, say};
+use crate::reports::members::{self, name};
 
 /// Add a node to the cluster before it is started. It joins as a learner and becomes a voter when
 /// it has caught up.

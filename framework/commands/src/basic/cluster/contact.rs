@@ -5,9 +5,8 @@ use std::fmt::Display;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use hovercraft_core::admin::RefusalReason;
-use hovercraft_core::{Incarnation, MemberId, NodeId};
-use hovercraft_runtime::client::{Operator, OperatorError};
+use hovercraft_core::NodeId;
+use hovercraft_runtime::client::Operator;
 use hovercraft_runtime::config::ClusterConfig;
 
 use crate::command::{load_config, within};
@@ -70,50 +69,11 @@ pub(super) fn no_leader() -> Failure {
         .todo("Run `hovercraft doctor`, start the nodes that are down, and repeat the command.")
 }
 
-#[doc(hidden)]
-impl From<OperatorError> for Failure {
-    /// Converts the error into a message for the user. Where possible, adds an explanation and a
-    /// remedy.
-    fn from(error: OperatorError) -> Self {
-        let failure = Self::new(&error);
-        match error {
-            OperatorError::NoReply { .. } => failure
-                .means("The nodes that were asked are not running, do not know this key, or have left the cluster.")
-                .todo("Start the cluster, or add a current member to the configuration."),
-            OperatorError::Refused(refusal) => match refusal.reason {
-                RefusalReason::InvalidCommand => Self::usage(failure.what()),
-                RefusalReason::NoQuorum => failure.todo("Start the nodes that are down, then repeat the command."),
-                RefusalReason::Busy | RefusalReason::NotLeader => failure
-                    .means("The command was repeated until its timeout.")
-                    .todo("Check `hovercraft cluster status`, and repeat the command later."),
-                _ => failure,
-            },
-            OperatorError::Unready { .. } => failure.todo(
-                "If these nodes catch up, raise --timeout: `hovercraft status` shows `applied`, and with --counters \
-                 the transfer of a snapshot. If not, read their logs.",
-            ),
-            OperatorError::NotYet { .. } | OperatorError::Undecided(_) => {
-                failure.todo("Check `hovercraft cluster status`, or repeat the command; repeating it is safe.")
-            }
-            _ => failure,
-        }
-    }
-}
-
 /// Parses a node id, written as `3` or `n3`.
 pub(super) fn parse_node(text: &str) -> Result<NodeId, String> {
     let number = text.strip_prefix('n').unwrap_or(text);
     let number = number.parse().ok().filter(|number| (1..=NodeId::MAX).contains(number));
     number.map(NodeId).ok_or_else(|| format!("expected a node id from 1 to {}, such as 3 or n3", NodeId::MAX))
-}
-
-/// Returns a member's display name: its node id, such as `n2`. A node that has rejoined with new
-/// storage also shows the number of that storage (its incarnation), as in `n2.3`.
-pub(super) fn name(id: MemberId) -> String {
-    match id.incarnation() {
-        Incarnation(1) => id.node().to_string(),
-        Incarnation(number) => format!("{}.{number}", id.node()),
-    }
 }
 
 #[cfg(test)]
@@ -127,11 +87,5 @@ mod tests {
         for wrong in ["", "n", "0", "256", "-1", "nn1", "one"] {
             assert!(parse_node(wrong).is_err(), "{wrong}");
         }
-    }
-
-    #[test]
-    fn later_incarnations_are_named() {
-        assert_eq!(name(MemberId::new(NodeId(2), Incarnation(1))), "n2");
-        assert_eq!(name(MemberId::new(NodeId(2), Incarnation(3))), "n2.3");
     }
 }

@@ -1,4 +1,4 @@
-//! `hovercraft cluster`: shows and changes the members and settings of a cluster. One file per
+//! `hovercraft cluster`: changes the members and settings of a cluster. One file per
 //! subcommand; their shared parts are in [`contact`].
 
 mod accept_state;
@@ -8,8 +8,7 @@ mod backup;
 mod can_stop;
 mod contact;
 mod init;
-mod members;
-pub(crate) mod quota;
+mod quota;
 mod recover;
 mod remove;
 mod restore;
@@ -17,7 +16,6 @@ mod revoke;
 mod set;
 mod skip;
 mod snapshot;
-mod status;
 mod transfer;
 mod upgrade;
 mod wait;
@@ -28,71 +26,75 @@ use clap::Subcommand;
 
 use crate::output::Failure;
 
-/// Begin a cluster; show and change its members and settings; back it up and restore it.
+/// Begin a cluster; change its members and settings; back it up and restore it.
 ///
 /// Most commands need only one running node of the configuration. They learn the other members and
-/// the leader from that node.
+/// the leader from that node. `hovercraft status` shows the members and the settings.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:\n  \
         hovercraft cluster init              once, after the first start of the nodes\n  \
-        hovercraft cluster members\n  \
-        hovercraft cluster status --json\n  \
-        hovercraft cluster transfer 2        make n2 the leader\n  \
         hovercraft cluster wait              wait until all members are ready\n  \
-        hovercraft cluster can-stop 2        do the others keep a majority without n2?\n  \
-        hovercraft cluster remove 3          remove n3\n  \
-        hovercraft cluster set limits.sessions_max=100000\n  \
-        hovercraft cluster upgrade           versions of the service and of the programs\n  \
         hovercraft cluster add 4 --requests 10.0.0.4:7400 --peers 10.0.0.4:7401\n  \
+        hovercraft cluster remove 3          remove n3\n  \
+        hovercraft cluster can-stop 2        do the others keep a majority without n2?\n  \
+        hovercraft cluster transfer 2        make n2 the leader\n  \
+        hovercraft cluster upgrade           versions of the service and of the programs\n  \
+        hovercraft cluster set limits.sessions_max=100000\n  \
         hovercraft cluster recover 1 --lose-what-others-acknowledged     last resort")]
 pub(crate) struct Args {
     #[command(subcommand)]
     command: Command,
 }
 
+// The help lists the subcommands in this order.
 #[derive(Subcommand, Debug)]
 enum Command {
+    // The start, and the members.
     Init(init::Args),
-    Members(members::Args),
-    Status(status::Args),
     Wait(wait::Args),
-    CanStop(can_stop::Args),
-    Transfer(transfer::Args),
     Add(add::Args),
     Remove(remove::Args),
+
+    // Maintenance.
+    CanStop(can_stop::Args),
+    Transfer(transfer::Args),
+    Upgrade(upgrade::Args),
+
+    // Settings.
     Set(set::Args),
     Quota(quota::Args),
-    Upgrade(upgrade::Args),
     Revoke(revoke::Args),
-    Skip(skip::Args),
-    AcceptTime(accept_time::Args),
-    AcceptState(accept_state::Args),
+
+    // Backups.
     Snapshot(snapshot::Args),
     Backup(backup::Args),
     Restore(restore::Args),
+
+    // Emergencies, with the last resort last.
+    Skip(skip::Args),
+    AcceptTime(accept_time::Args),
+    AcceptState(accept_state::Args),
     Recover(recover::Args),
 }
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     match &args.command {
         Command::Init(args) => init::run(args),
-        Command::Members(args) => members::run(args),
-        Command::Status(args) => status::run(args),
         Command::Wait(args) => wait::run(args),
-        Command::CanStop(args) => can_stop::run(args),
-        Command::Transfer(args) => transfer::run(args),
         Command::Add(args) => add::run(args),
         Command::Remove(args) => remove::run(args),
+        Command::CanStop(args) => can_stop::run(args),
+        Command::Transfer(args) => transfer::run(args),
+        Command::Upgrade(args) => upgrade::run(args),
         Command::Set(args) => set::run(args),
         Command::Quota(args) => quota::run(args),
-        Command::Upgrade(args) => upgrade::run(args),
         Command::Revoke(args) => revoke::run(args),
-        Command::Skip(args) => skip::run(args),
-        Command::AcceptTime(args) => accept_time::run(args),
-        Command::AcceptState(args) => accept_state::run(args),
         Command::Snapshot(args) => snapshot::run(args),
         Command::Backup(args) => backup::run(args),
         Command::Restore(args) => restore::run(args),
+        Command::Skip(args) => skip::run(args),
+        Command::AcceptTime(args) => accept_time::run(args),
+        Command::AcceptState(args) => accept_state::run(args),
         Command::Recover(args) => recover::run(args),
     }
 }

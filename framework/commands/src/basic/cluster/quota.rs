@@ -1,16 +1,14 @@
 //! `hovercraft cluster quota`: shows and sets the limit on the size of the tables.
 
 use std::process::ExitCode;
-use std::time::Duration;
 
-use hovercraft_core::admin::AdminCommand;
 use hovercraft_core::node::QuotaStatus;
-use hovercraft_runtime::client::Operator;
-use serde_json::{Value, json};
 
 use super::contact::{Contact, Options, no_leader};
+use crate::command::commit_quota;
 use crate::health::{Activity, Observer, quota_too_large};
-use crate::output::{Failure, short_bytes, tell};
+use crate::output::{Failure, tell};
+use crate::reports::{describe_quota, quota_to_json};
 
 /// Show how much of the quota the tables use; with an argument, set the quota first.
 ///
@@ -41,15 +39,15 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut contact = Contact::new(&args.options)?;
     let Contact { ref mut operator, timeout, ref config } = contact;
     let quota = match args.quota {
-        Some(NewQuota::Default) => set(operator, None, timeout)?,
-        Some(NewQuota::Bytes(bytes)) => set(operator, Some(bytes), timeout)?,
+        Some(NewQuota::Default) => commit_quota(operator, None, timeout)?,
+        Some(NewQuota::Bytes(bytes)) => commit_quota(operator, Some(bytes), timeout)?,
         None => {
             let report = operator.members(timeout / 2)?;
             let (_, leader) = report.leader.and_then(|node| report.membership.of_node(node)).ok_or_else(no_leader)?;
             operator.status(leader.addresses.requests, timeout / 2)?.quota.unwrap_or_default()
         }
     };
-    args.options.print(to_json(quota), describe(quota));
+    args.options.print(quota_to_json(quota), describe_quota(quota));
 
     // The quota is already set, so a failed check is no failure of the command.
     if args.quota.is_some()
@@ -63,26 +61,6 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
 
 fn has_applied(node: &Activity, quota: QuotaStatus) -> bool {
     node.now.quota.is_some_and(|own| own.bytes == quota.bytes)
-}
-
-/// Sets the quota, or with `None` returns to the default, and waits until that is committed.
-pub(crate) fn set(operator: &mut Operator, bytes: Option<u64>, timeout: Duration) -> Result<QuotaStatus, Failure> {
-    let mut quota = QuotaStatus::default();
-    operator.settle(&bytes.map_or(AdminCommand::DefaultQuota(()), AdminCommand::Quota), timeout, |status| {
-        quota = status.quota.unwrap_or_default();
-        quota.is_explicit.then_some(quota.bytes) == bytes
-    })?;
-    Ok(quota)
-}
-
-pub(crate) fn describe(quota: QuotaStatus) -> String {
-    let origin = if quota.is_explicit { "operator's" } else { "default" };
-    let effect = if quota.used > quota.bytes { ", so writes that add data are refused" } else { "" };
-    format!("the tables use {} of the {origin} quota of {}{effect}", short_bytes(quota.used), short_bytes(quota.bytes))
-}
-
-pub(crate) fn to_json(quota: QuotaStatus) -> Value {
-    json!({ "used": quota.used, "quota": quota.bytes, "default": !quota.is_explicit })
 }
 
 /// Requires a unit, because a number that was meant as GiB would make the cluster read-only.

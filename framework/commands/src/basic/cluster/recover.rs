@@ -9,10 +9,10 @@ use hovercraft_runtime::client::OperatorError;
 use r2p2_udp::Clock;
 
 use super::contact::{Contact, Options, parse_node};
-use super::members;
 use crate::output::{Failure, tell};
+use crate::reports::members;
 
-/// Time limit for the status of each other node. Most of them are dead.
+/// Time limit for the status of the other nodes. Most of them are dead.
 const OTHERS_TIMEOUT: Duration = Duration::from_millis(50);
 
 /// LAST RESORT: continue with a single node after a majority was lost for good.
@@ -55,7 +55,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let end = clock.now() + contact.timeout;
     let Some(status) = contact.operator.steady_status(address, contact.timeout)? else {
         return Err(Failure::new(format!("{node} still finds a leader from time to time, so nothing was changed"))
-            .todo("Check `hovercraft cluster status`: a majority may be left."));
+            .todo("Check `hovercraft status`: a majority may be left."));
     };
     if status.leader == 0 {
         warn_of_loss(&mut contact, node, &status);
@@ -77,22 +77,27 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
 
 /// Says what `node` loses by continuing alone, and names the running nodes that have more.
 fn warn_of_loss(contact: &mut Contact, node: NodeId, status: &StatusReport) {
-    tell(format_args!(
+    let others = contact.config.nodes.iter().filter(|entry| entry.id != node.0);
+    let addresses: Vec<_> = others.map(|entry| entry.requests).collect();
+    // The warning is no reason to keep the cluster down.
+    let others = contact.operator.statuses(&addresses, OTHERS_TIMEOUT).unwrap_or_default();
+    loss_warnings(node, status, &others).into_iter().for_each(tell);
+}
+
+fn loss_warnings(node: NodeId, status: &StatusReport, others: &[StatusReport]) -> Vec<String> {
+    let mut warnings = vec![format!(
         "warning: asking {node} to continue alone with its log up to entry {}, of which it knows {} to be committed; later \
          writes that other nodes acknowledged are lost, and those nodes must not return with their data",
         status.last, status.commit
-    ));
-
-    let others = contact.config.nodes.iter().filter(|entry| entry.id != node.0);
-    for other in others.filter_map(|entry| contact.operator.status(entry.requests, OTHERS_TIMEOUT).ok()) {
-        if other.cluster == status.cluster && other.commit > status.last {
-            tell(format_args!(
-                "warning: n{} has committed entries up to {}, which {node} does not have. Keep its data, or take a \
-                 backup with `hovercraft cluster backup --from {0}`",
-                other.node, other.commit
-            ));
-        }
+    )];
+    for other in others.iter().filter(|other| other.cluster == status.cluster && other.commit > status.last) {
+        warnings.push(format!(
+            "warning: n{} has committed entries up to {}, which {node} does not have. Keep its data, or take a backup \
+             with `hovercraft cluster backup --from {0}`",
+            other.node, other.commit
+        ));
     }
+    warnings
 }
 
 /// Unlike other commands, an unconfirmed recovery makes it dangerous to start the missing nodes.
@@ -103,5 +108,30 @@ fn explain(error: OperatorError) -> Failure {
              majority instead, follow \"Late commands\" in the security guide.",
         ),
         error => error.into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_warning_names_the_nodes_of_this_cluster_that_have_committed_more() {
+        let report = |node, cluster, commit| StatusReport { node, cluster, commit, last: 20, ..Default::default() };
+        let own = StatusReport { last: 10, ..report(1, 7, 8) };
+        let warnings = loss_warnings(NodeId(1), &own, &[report(2, 7, 10), report(3, 7, 11), report(4, 9, 11)]);
+
+        let [loss, other] = &warnings[..] else { panic!("{warnings:?}") };
+        assert!(loss.contains("up to entry 10, of which it knows 8 to be committed"), "{loss}");
+        assert!(other.contains("n3 has committed entries up to 11") && other.contains("--from 3`"), "{other}");
+    }
+
+    #[test]
+    fn an_unconfirmed_recovery_says_to_keep_the_other_nodes_off() {
+        let silence = || OperatorError::NoReply { asked: Vec::new() };
+        let undecided = explain(OperatorError::Undecided(Box::new(silence()))).to_string();
+        assert!(undecided.contains("may have taken effect"), "{undecided}");
+        assert!(undecided.contains("Keep the other nodes off") && !undecided.contains("is safe"), "{undecided}");
+        assert!(explain(silence()).what().starts_with("no node answers"));
     }
 }

@@ -5,8 +5,8 @@ use std::process::ExitCode;
 use hovercraft_core::NodeId;
 
 use super::contact::{Contact, Options, parse_node};
-use super::members;
 use crate::output::Failure;
+use crate::reports::members;
 
 /// Remove a node from the cluster, whether it is running or not.
 ///

@@ -11,7 +11,7 @@ use crate::output::Failure;
 /// Change a setting of the cluster, on all nodes at the same log entry.
 ///
 /// These settings determine the replicated state, so the log contains them. The configuration file
-/// only provides the values with which a cluster begins. `hovercraft cluster status` shows the
+/// only provides the values with which a cluster begins. `hovercraft status --verbose` shows the
 /// present values.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Exit code 1 if the change is not complete within the timeout.\n\n\

@@ -28,9 +28,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut contact = Contact::new(&args.options)?;
     let results = contact.operator.begin_snapshots(args.node, contact.timeout)?;
     if results.is_empty() {
-        return Err(
-            Failure::new("there is no such node in this cluster").todo("`hovercraft cluster members` lists the nodes.")
-        );
+        return Err(Failure::new("there is no such node in this cluster").todo("`hovercraft status` lists the nodes."));
     }
     let mut begun = Vec::new();
     for (node, result) in &results {

@@ -30,10 +30,8 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let (before, after) = contact.operator.transfer(args.to, contact.timeout).map_err(|error| match error {
         TransferError::Operator(error) => error.into(),
         TransferError::NoLeader => no_leader(),
-        TransferError::Diverged(_) => Failure::new(error).todo("`hovercraft cluster status` says more."),
-        TransferError::OnlyVoter => {
-            Failure::new(error).todo("`hovercraft cluster members` lists the nodes and their roles.")
-        }
+        TransferError::Diverged(_) => Failure::new(error).todo("`hovercraft status` says more."),
+        TransferError::OnlyVoter => Failure::new(error).todo("`hovercraft status` lists the nodes and their roles."),
     })?;
     let leader = after.leader.map(|leader| leader.0);
     args.options

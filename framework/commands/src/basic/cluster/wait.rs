@@ -5,8 +5,8 @@ use std::process::ExitCode;
 use hovercraft_core::NodeId;
 
 use super::contact::{Contact, Options, parse_node};
-use super::members;
 use crate::output::Failure;
+use crate::reports::members;
 
 /// Wait until a node, or the whole cluster, is ready.
 ///

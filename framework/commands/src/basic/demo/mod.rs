@@ -18,14 +18,15 @@ use r2p2_udp::Clock;
 
 use self::measures::Measures;
 use self::report::{Replies, Report};
-use crate::catalog::{catalog, missing_requests};
+use crate::args::{FanOutArg, ModeArg};
+use crate::catalog::catalog;
 use crate::checked::{CheckedLoad, Clients, Plan, Progress, Record};
 use crate::local::{self, LocalCluster};
 use crate::output::{Failure, counted, grouped, say, tell};
 use crate::place::ClusterFiles;
 use crate::processes::{Event, Events, NodeCommand};
-use crate::status::counter;
-use crate::up::{FanOutArg, ModeArg};
+use crate::reports::counter;
+use crate::requests::missing_requests;
 
 /// Run a cluster on this machine, kill its leader under load, and check that nothing was lost.
 ///

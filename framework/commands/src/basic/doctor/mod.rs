@@ -147,7 +147,7 @@ fn watch(config: &ClusterConfig, time: Duration, service: &mut Option<String>) -
     let mut findings = diagnose(&interval);
     findings.extend(differences(config, &interval));
     if let Some(leader) = interval.leader().filter(|_| findings.is_empty()) {
-        let replies = interval.increase(crate::status::REPLIES);
+        let replies = interval.increase(crate::reports::REPLIES);
         let what = format!("n{} leads, and all nodes keep up; {replies} replies in {time:?}", leader.node);
         findings.push(Severity::Ok.of("cluster", what));
     }

@@ -1,5 +1,7 @@
 //! `hovercraft node`: runs one node in the foreground.
 
+mod watchdog;
+
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -11,12 +13,11 @@ use hovercraft_runtime::node::{NodeError, StartError};
 use hovercraft_runtime::storage::describe_full_disk;
 use r2p2_udp::Clock;
 
-use crate::any_app::AnyApp;
-use crate::catalog::{Catalog, catalog};
+use self::watchdog::Watchdog;
+use crate::args::ServiceArgs;
 use crate::logging;
 use crate::output::Failure;
 use crate::signals::StopSignals;
-use crate::watchdog::Watchdog;
 
 /// Time to wait until the host names in the configuration can be looked up.
 const NAMES_TIMEOUT: Duration = Duration::from_secs(30);
@@ -63,22 +64,6 @@ pub(crate) struct Args {
     record: bool,
     #[command(flatten)]
     service: ServiceArgs,
-}
-
-/// The service that the nodes run.
-#[derive(clap::Args, Clone, Debug)]
-pub struct ServiceArgs {
-    /// Service to run; must be the same on every node.
-    #[arg(long, value_parser = Catalog::names(catalog().apps.iter()), default_value = catalog().default_app(), hide = catalog().apps.len() < 2)]
-    app: Option<String>,
-}
-
-impl ServiceArgs {
-    /// The selected service.
-    pub fn app(&self) -> Result<&'static AnyApp, Failure> {
-        let name = self.app.as_deref().unwrap_or_default();
-        catalog().find_app(name).ok_or_else(|| Failure::usage("this program has no service to run"))
-    }
 }
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {

@@ -15,7 +15,7 @@ const START_EXTENSION_US: u32 = 30_000_000;
 
 /// Sends readiness and watchdog notifications to systemd until this value is dropped. Does nothing
 /// if the process does not run under systemd.
-pub(crate) struct Watchdog {
+pub(super) struct Watchdog {
     _stop: Sender<()>,
 }
 
@@ -26,13 +26,13 @@ impl Watchdog {
     ///
     /// While the node waits for other nodes or for `cluster init`, neither systemd's start timeout
     /// nor its watchdog kills it. A restart would not help.
-    pub(crate) fn start(pulse: Pulse) -> Result<Self, Failure> {
+    pub(super) fn start(pulse: Pulse) -> Result<Self, Failure> {
         Self::spawn(move |stopped| report(pulse, stopped))
     }
 
     /// Starts a thread that keeps telling systemd that the process is alive. It is used while a
     /// node restarts to repair damaged data, or because data has appeared in its directory.
-    pub(crate) fn waiting() -> Result<Self, Failure> {
+    pub(super) fn waiting() -> Result<Self, Failure> {
         Self::spawn(|stopped| {
             while stopped.recv_timeout(START_PACE) == Err(RecvTimeoutError::Timeout) {
                 extend_start();

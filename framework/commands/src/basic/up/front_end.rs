@@ -15,16 +15,16 @@ const PACE: Duration = Duration::from_millis(5);
 
 /// The child process of a local cluster's front end, a TCP server through which clients use the
 /// service. The process is killed when this value is dropped.
-pub(crate) struct LocalFrontEnd {
+pub(super) struct LocalFrontEnd {
     kind: FrontEnd,
-    pub(crate) address: SocketAddr,
-    pub(crate) process: Process,
+    pub(super) address: SocketAddr,
+    pub(super) process: Process,
 }
 
 impl LocalFrontEnd {
     /// Starts a front end, a TCP server through which clients use the service. It listens on
     /// `port`, or on any free port if `port` is 0 or in use.
-    pub(crate) fn start(kind: FrontEnd, port: u16, files: &ClusterFiles) -> Result<Self, Failure> {
+    pub(super) fn start(kind: FrontEnd, port: u16, files: &ClusterFiles) -> Result<Self, Failure> {
         let free = |port| TcpListener::bind((Ipv4Addr::LOCALHOST, port))?.local_addr();
         let cannot = |error| Failure::new(format!("cannot start the process of the front end: {error}"));
         let address = free(port).or_else(|_| free(0)).map_err(cannot)?;
@@ -39,7 +39,7 @@ impl LocalFrontEnd {
 
     /// Waits until the front end, a child process that serves clients over TCP, accepts
     /// connections. Returns false if this program is asked to stop before then.
-    pub(crate) fn wait_ready(&mut self, events: &Events) -> Result<bool, Failure> {
+    pub(super) fn wait_ready(&mut self, events: &Events) -> Result<bool, Failure> {
         while TcpStream::connect(self.address).is_err() {
             if let Some(status) = self.process.just_ended() {
                 return Err(Failure::new(format!("the front end {} at its start", processes::describe(status)))
@@ -53,7 +53,7 @@ impl LocalFrontEnd {
         Ok(true)
     }
 
-    pub(crate) fn replace_if_killed(&mut self, files: &ClusterFiles) -> Result<(), Failure> {
+    pub(super) fn replace_if_killed(&mut self, files: &ClusterFiles) -> Result<(), Failure> {
         if self.process.needs_replacement(Role::FrontEnd(self.kind.command)) {
             *self = Self::spawn(self.kind, self.address, files)?;
         }
@@ -61,7 +61,7 @@ impl LocalFrontEnd {
     }
 
     /// Returns the command line of a client that connects to this front end, for `up` to suggest.
-    pub(crate) fn client(&self) -> String {
+    pub(super) fn client(&self) -> String {
         (self.kind.client)(self.address.port())
     }
 }

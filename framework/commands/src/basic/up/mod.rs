@@ -1,21 +1,21 @@
 //! `hovercraft up`: runs a cluster of separate processes on this machine, in the foreground.
 
+mod front_end;
+
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::mpsc::{self, Receiver};
 
-use clap::ValueEnum;
-use clap::builder::{PossibleValuesParser, TypedValueParser};
 use hovercraft_core::Mode;
 use hovercraft_runtime::config::{ClusterConfig, Durability, FanOut, GatewaySection};
 use serde_json::json;
 
+use self::front_end::LocalFrontEnd;
 use crate::any_app::AnyApp;
-use crate::front_end::LocalFrontEnd;
+use crate::args::{DurabilityArg, FanOutArg, ModeArg, ServiceArgs};
 use crate::local::{self, LocalCluster};
 use crate::logging;
 use crate::naming::program_name;
-use crate::node::ServiceArgs;
 use crate::output::{Failure, LAST_LINES_TIMEOUT, say, tell};
 use crate::place::{self, ClusterFiles};
 use crate::processes::{self, Event, Events, NodeCommand, Process, Role};
@@ -78,83 +78,6 @@ pub(crate) struct Args {
     /// Print the ready line as one JSON object.
     #[arg(long)]
     json: bool,
-}
-
-/// Replication mode.
-#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
-pub enum ModeArg {
-    /// A single node without replication.
-    Unreplicated,
-    /// Plain Raft, the baseline: the leader receives all requests, copies them to the followers and
-    /// sends all replies.
-    Raft,
-    /// Clients send requests to all nodes by multicast; all nodes share the replies and reads.
-    Hovercraft,
-    /// Like hovercraft, and an aggregator combines the acknowledgements of the followers.
-    #[value(name = "hovercraft++")]
-    HovercraftPlusPlus,
-}
-
-/// How a request reaches all nodes.
-#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
-pub enum FanOutArg {
-    /// The client sends one datagram, and the network copies it.
-    Multicast,
-    /// The client sends a copy to each node.
-    Unicast,
-}
-
-/// Failures that an acknowledged write survives.
-#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
-pub enum DurabilityArg {
-    /// The failure of a minority of the nodes.
-    Memory,
-    /// The end of all node processes at the same time.
-    Os,
-    /// A power failure of all machines at the same time.
-    Sync,
-}
-
-impl DurabilityArg {
-    /// Returns a command-line parser for the durability modes that use a data directory: all except
-    /// `memory`.
-    fn on_disk() -> impl TypedValueParser<Value = Self> {
-        let all = Self::value_variants().iter().filter(|durability| **durability != Self::Memory);
-        PossibleValuesParser::new(all.filter_map(Self::to_possible_value)).try_map(|name| Self::from_str(&name, false))
-    }
-}
-
-#[doc(hidden)]
-impl From<DurabilityArg> for Durability {
-    fn from(durability: DurabilityArg) -> Self {
-        match durability {
-            DurabilityArg::Memory => Self::Memory,
-            DurabilityArg::Os => Self::Os,
-            DurabilityArg::Sync => Self::Sync,
-        }
-    }
-}
-
-#[doc(hidden)]
-impl From<ModeArg> for Mode {
-    fn from(mode: ModeArg) -> Self {
-        match mode {
-            ModeArg::Unreplicated => Self::Unreplicated,
-            ModeArg::Raft => Self::Raft,
-            ModeArg::Hovercraft => Self::Hovercraft,
-            ModeArg::HovercraftPlusPlus => Self::HovercraftPlusPlus,
-        }
-    }
-}
-
-#[doc(hidden)]
-impl From<FanOutArg> for FanOut {
-    fn from(fan_out: FanOutArg) -> Self {
-        match fan_out {
-            FanOutArg::Multicast => Self::Auto,
-            FanOutArg::Unicast => Self::Unicast,
-        }
-    }
 }
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {

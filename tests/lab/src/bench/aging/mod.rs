@@ -18,9 +18,9 @@ use hovercraft_bench::measure::verdict::Check;
 use hovercraft_bench::progress::{self, ProgressBar};
 use hovercraft_bench::system::GroupArgs;
 use hovercraft_bench::{document, parse_rate, save};
+use hovercraft_commands::args::{DurabilityArg, ModeArg};
 use hovercraft_commands::output::{EXIT_FAILED, Failure, grouped, say};
 use hovercraft_commands::processes::{Event, Events};
-use hovercraft_commands::up::{DurabilityArg, ModeArg};
 use r2p2_udp::Clock;
 use serde_json::{Value, json};
 

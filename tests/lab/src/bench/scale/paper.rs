@@ -8,9 +8,9 @@ use hovercraft_bench::scale::cost::Cost;
 use hovercraft_bench::scale::experiment::Experiment;
 use hovercraft_bench::scale::gains::{GAIN_AXIS, Gains, Row, doubt_mark, or_dash};
 use hovercraft_bench::system::GroupArgs;
+use hovercraft_commands::args::DurabilityArg;
 use hovercraft_commands::output::{Failure, Table, grouped, tell};
 use hovercraft_commands::processes::Events;
-use hovercraft_commands::up::DurabilityArg;
 use serde::Serialize;
 use serde_json::json;
 

@@ -5,7 +5,7 @@
 
 use hovercraft_bench::measure::service_time::ServiceTime;
 use hovercraft_bench::workload::WorkloadOptions;
-use hovercraft_commands::up::ModeArg::{self, Hovercraft, HovercraftPlusPlus, Raft};
+use hovercraft_commands::args::ModeArg::{self, Hovercraft, HovercraftPlusPlus, Raft};
 use hovercraft_core::requests::repliers::ReplierChoice;
 use serde::Serialize;
 

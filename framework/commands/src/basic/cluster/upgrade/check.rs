@@ -14,9 +14,9 @@ use hovercraft_runtime::storage::snapshot_store::FileSnapshotStore;
 use serde_json::json;
 
 use crate::any_app::AnyApp;
+use crate::basic::cluster::contact::{Contact, Options};
+use crate::basic::cluster::restore;
 use crate::catalog::{Catalog, catalog};
-use crate::cluster::contact::{Contact, Options};
-use crate::cluster::restore;
 use crate::output::{Failure, say};
 
 /// Check whether this program fits the running cluster, or a backup. Nothing is changed.

@@ -12,11 +12,7 @@ use serde_json::{Value, json};
 
 use super::contact::{Contact, Options, no_leader, parse_node};
 use crate::output::{Failure, Table};
-
-/// Message about a node whose service has failed during a version change. It is printed after the
-/// node's name.
-pub(super) const UPGRADE_FAILED: &str = "executes nothing, because the service has failed at the change of its \
-    version; read its log, and start it with a corrected program of the same version";
+use crate::reports::{UPGRADE_FAILED, version};
 
 /// Show, hold or release the change of the service's version; check a new program.
 ///
@@ -132,7 +128,7 @@ fn to_text(overview: &Overview) -> String {
         });
         table.row([node.to_string()].into_iter().chain(cells));
     }
-    let mut lines = Vec::from_iter(crate::status::version(newest(overview)));
+    let mut lines = Vec::from_iter(version(newest(overview)));
     lines.push(table.to_string());
     let failed = nodes(overview).filter(|(_, status)| status.is_some_and(StatusReport::has_upgrade_failed));
     lines.extend(failed.map(|(node, _)| format!("{node} {UPGRADE_FAILED}")));

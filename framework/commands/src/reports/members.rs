@@ -1,39 +1,24 @@
-//! `hovercraft cluster members`: the current membership.
-
-use std::process::ExitCode;
+//! The membership of a cluster as text and as JSON.
 
 use hovercraft_core::admin::MembersReport;
 use hovercraft_core::membership::HostName;
+use hovercraft_core::{Incarnation, MemberId};
 use serde_json::{Value, json};
 
-use super::contact::{Contact, Options, name};
-use crate::output::{Failure, Table};
+use crate::output::Table;
 
-/// Show the members of the cluster, the leader, and the epoch (the number of membership changes).
-///
-/// Roles: a `voter` counts in every majority; a `learner` receives the log and has no vote. While a
-/// change is in progress, majorities of the old and of the new voters are needed: `joining` counts
-/// only in the new one, `leaving` only in the old one.
-#[derive(clap::Args, Debug)]
-#[command(after_help = "Exit code 1 if no node answers.\n\n\
-    Examples:\n  \
-        hovercraft cluster members\n  \
-        hovercraft cluster members --json | jq -r '.members[].requests'")]
-pub(super) struct Args {
-    #[command(flatten)]
-    options: Options,
-}
-
-pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
-    let mut contact = Contact::new(&args.options)?;
-    let report = contact.operator.members(contact.timeout)?;
-    args.options.print(to_json(&report), format_args!("{}\n{}", heading(&report), table(&report)));
-    Ok(ExitCode::SUCCESS)
+/// Returns a member's display name: its node id, such as `n2`. A node that has rejoined with new
+/// storage also shows the number of that storage (its incarnation), as in `n2.3`.
+pub(crate) fn name(id: MemberId) -> String {
+    match id.incarnation() {
+        Incarnation(1) => id.node().to_string(),
+        Incarnation(number) => format!("{}.{number}", id.node()),
+    }
 }
 
 /// Returns the heading of the member list: one line with the membership's epoch (version number)
 /// and the leader.
-pub(super) fn heading(report: &MembersReport) -> String {
+pub(crate) fn heading(report: &MembersReport) -> String {
     let epoch = report.membership.epoch;
     let leader = report.leader.map_or_else(|| "no leader".to_owned(), |leader| format!("leader {leader}"));
     let change = if report.membership.is_joint() { ", membership change in progress" } else { "" };
@@ -41,7 +26,8 @@ pub(super) fn heading(report: &MembersReport) -> String {
     format!("epoch {epoch}, {leader}{change}{awaited}")
 }
 
-fn table(report: &MembersReport) -> Table {
+/// Lists the members with their roles and addresses.
+pub(crate) fn table(report: &MembersReport) -> Table {
     let mut table = Table::new(&["node", "role", "requests", "peers", "group requests"]);
     for (id, member) in &report.membership.members {
         let addresses = member.addresses;
@@ -59,7 +45,7 @@ fn table(report: &MembersReport) -> Table {
 }
 
 /// JSON form of the membership.
-pub(super) fn to_json(report: &MembersReport) -> Value {
+pub(crate) fn to_json(report: &MembersReport) -> Value {
     let members = report.membership.members.iter().map(|(id, member)| {
         json!({
             "node": id.node().0,
@@ -87,7 +73,7 @@ pub(super) fn to_json(report: &MembersReport) -> Value {
 mod tests {
     use std::net::Ipv4Addr;
 
-    use hovercraft_core::{Addresses, Incarnation, MemberId, Membership, NodeId};
+    use hovercraft_core::{Addresses, Membership, NodeId};
     use r2p2::Address;
 
     use super::*;
@@ -124,5 +110,11 @@ mod tests {
         assert_eq!(json["members"][0]["requests"], "127.0.0.1:7400");
         assert_eq!((&json["members"][2]["incarnation"], &json["members"][2]["role"]), (&json!(2), &json!("learner")));
         assert_eq!(json["members"][0]["group_requests"], Value::Null);
+    }
+
+    #[test]
+    fn later_incarnations_are_named() {
+        assert_eq!(name(MemberId::new(NodeId(2), Incarnation(1))), "n2");
+        assert_eq!(name(MemberId::new(NodeId(2), Incarnation(3))), "n2.3");
     }
 }

@@ -1,0 +1,13 @@
+//! The commands that every program has, one module each. No shared part of this crate imports them.
+
+pub(crate) mod call;
+pub(crate) mod cluster;
+pub(crate) mod demo;
+pub(crate) mod doctor;
+pub(crate) mod key;
+pub(crate) mod manual;
+pub(crate) mod node;
+pub(crate) mod record;
+pub(crate) mod roles;
+pub(crate) mod status;
+pub(crate) mod up;

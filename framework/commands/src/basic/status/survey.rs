@@ -1,0 +1,358 @@
+//! Asks the nodes of a cluster, and matches their replies with its membership.
+
+use std::thread;
+
+use hovercraft_core::admin::MembersReport;
+use hovercraft_core::membership::MemberRole;
+use hovercraft_core::node::StatusReport;
+use hovercraft_core::operator::Overview;
+use hovercraft_core::{MemberId, NodeId};
+use hovercraft_multicast::RoleStatus;
+use hovercraft_runtime::client::{ClientOptions, Operator, OperatorError, StatusError};
+use r2p2::Address;
+
+use crate::health::{self, Finding};
+use crate::local::leader_of;
+
+/// The replies of the configured nodes, and of the members that they name.
+pub(super) struct Survey {
+    nodes: Vec<NodeReply>,
+    /// `None` if no node knows a membership, as before `cluster init`.
+    overview: Option<Overview>,
+}
+
+/// What the process at one address has replied.
+pub(super) struct NodeReply {
+    /// The node that has replied, or else the one that is expected at the address.
+    pub(super) id: NodeId,
+    pub(super) address: Address,
+    pub(super) status: Result<StatusReport, NoStatus>,
+    members: Option<MembersReport>,
+}
+
+/// Why there is no status report of a node.
+#[derive(Clone, Debug)]
+pub(super) enum NoStatus {
+    /// The key or the socket of this program is at fault, so the node may well be running.
+    Denied(String),
+    Unreachable(String),
+}
+
+/// What the aggregator, the gateway or the router has replied.
+pub(super) struct RoleReply {
+    pub(super) name: &'static str,
+    pub(super) status: Result<RoleStatus, StatusError>,
+}
+
+/// How a node relates to the membership.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Standing {
+    Member(MemberId, MemberRole),
+    /// The node has lost its state, and has to join again.
+    Awaited,
+    /// The node was removed, has not joined yet, or is not the incarnation that is the member.
+    NoMember,
+    /// The node belongs to another group or cluster.
+    Foreign,
+    /// No membership is known, or the nodes do not replicate.
+    Unknown,
+}
+
+impl Survey {
+    /// Asks all nodes in `options`, and then the other members. No reply depends on a leader.
+    pub(super) fn take(options: &ClientOptions) -> Self {
+        Self::with(&options.nodes, |nodes| ask_all(&ClientOptions { nodes: nodes.to_vec(), ..options.clone() }))
+    }
+
+    fn with(configured: &[(NodeId, Address)], ask: impl Fn(&[(NodeId, Address)]) -> Vec<NodeReply>) -> Self {
+        let mut survey = Self { nodes: ask(configured), overview: None };
+        let mut asked: Vec<Address> = configured.iter().map(|(_, address)| *address).collect();
+        loop {
+            survey.match_with_members();
+            let mut further = survey.silent_members();
+            further.retain(|(_, address)| !asked.contains(address));
+            if further.is_empty() {
+                return survey;
+            }
+
+            asked.extend(further.iter().map(|(_, address)| *address));
+            ask(&further).into_iter().for_each(|reply| survey.add(reply));
+        }
+    }
+
+    fn match_with_members(&mut self) {
+        let Some(members) = newest_members(&self.nodes).cloned() else { return };
+        let all = &members.membership.members;
+
+        // With one name for all nodes, the configuration does not tell which node has an address.
+        for node in self.nodes.iter_mut().filter(|node| node.status.is_err()) {
+            if let Some((id, _)) = all.iter().find(|(_, member)| member.addresses.requests == node.address) {
+                node.id = id.node();
+            }
+        }
+
+        // An overview takes the first report of a node, and a former incarnation may still be running.
+        let mut reports: Vec<StatusReport> = self.reports().cloned().collect();
+        reports.sort_by_key(|report| !all.keys().any(|id| is_from(report, *id)));
+        self.overview = Some(Overview::new(members, reports));
+    }
+
+    /// Returns the members without a report. One that has answered at another address, as behind
+    /// NAT, is not among them.
+    fn silent_members(&self) -> Vec<(NodeId, Address)> {
+        let members = self.members().into_iter().flat_map(|members| &members.membership.members);
+        let silent = members.filter(|(id, _)| self.report_of(**id).is_none());
+        silent.map(|(id, member)| (id.node(), member.addresses.requests)).collect()
+    }
+
+    /// Adds the reply of a member. It replaces the silence at an outdated address of that node.
+    fn add(&mut self, reply: NodeReply) {
+        match self.nodes.iter_mut().find(|node| node.id == reply.id && node.status.is_err()) {
+            Some(outdated) => *outdated = reply,
+            None => self.nodes.push(reply),
+        }
+    }
+
+    /// The configured nodes in their order, followed by the other members.
+    pub(super) fn nodes(&self) -> &[NodeReply] {
+        &self.nodes
+    }
+
+    /// The reports of all nodes that have answered, whether they are members or not.
+    pub(super) fn reports(&self) -> impl Iterator<Item = &StatusReport> + Clone {
+        self.nodes.iter().filter_map(|node| node.status.as_ref().ok())
+    }
+
+    pub(super) fn members(&self) -> Option<&MembersReport> {
+        self.overview.as_ref().map(Overview::members)
+    }
+
+    /// Returns the report of a member. Another node, incarnation or cluster may answer at its address.
+    pub(super) fn report_of(&self, id: MemberId) -> Option<&StatusReport> {
+        self.overview.as_ref()?.status(id.node()).filter(|report| is_from(report, id))
+    }
+
+    /// Returns the report of the member with the highest commit index, which knows the latest
+    /// settings and quota.
+    pub(super) fn newest(&self) -> Option<&StatusReport> {
+        let members = self.members()?.membership.members.keys();
+        members.filter_map(|id| self.report_of(*id)).max_by_key(|report| report.commit)
+    }
+
+    /// Returns the node that reports itself as the leader.
+    pub(super) fn leader(&self) -> Option<NodeId> {
+        leader_of(self.reports()).map(NodeId)
+    }
+
+    pub(super) fn standing(&self, node: &NodeReply) -> Standing {
+        let Some(overview) = self.overview.as_ref().filter(|overview| !overview.members().is_unreplicated()) else {
+            return Standing::Unknown;
+        };
+        if node.status.is_ok() && overview.status(node.id).is_none() {
+            return Standing::Foreign;
+        }
+
+        let membership = &overview.members().membership;
+        match (membership.of_node(node.id), &node.status) {
+            (Some((id, _)), Ok(report)) if self.report_of(id) != Some(report) => Standing::NoMember,
+            (Some((id, member)), _) => Standing::Member(id, member.role),
+            (None, _) if membership.awaited.contains(&node.id) => Standing::Awaited,
+            (None, _) => Standing::NoMember,
+        }
+    }
+
+    /// Returns why the members are not ready, as `cluster wait` does, and then why other nodes are not.
+    pub(super) fn unready(&self) -> Vec<String> {
+        let mut reasons = self.overview.as_ref().map(|overview| overview.unready(None)).unwrap_or_default();
+        let is_member = |node: &NodeReply| self.members().is_some_and(|all| all.membership.of_node(node.id).is_some());
+        let others = self.nodes.iter().filter(|node| !is_member(node));
+        reasons
+            .extend(others.filter_map(|node| Some(format!("{}: {}", node.id, node.status.as_ref().ok()?.unready()?))));
+        reasons
+    }
+
+    /// Returns a finding if the cluster does not serve.
+    pub(super) fn outage(&self) -> Option<Finding> {
+        let silent = self.nodes.iter().filter(|node| node.status.is_err());
+        let silent: Vec<u32> = silent.map(|node| node.id.into()).collect();
+        health::outage(&Vec::from_iter(self.reports()), &silent)
+    }
+
+    /// Returns the error if no node has reported, and this program's key or socket is a cause.
+    pub(super) fn denial(&self) -> Option<&str> {
+        if self.reports().next().is_some() {
+            return None;
+        }
+        self.nodes.iter().find_map(|node| match &node.status {
+            Err(NoStatus::Denied(error)) => Some(error.as_str()),
+            _ => None,
+        })
+    }
+}
+
+fn is_from(report: &StatusReport, id: MemberId) -> bool {
+    report.node == u32::from(id.node()) && report.incarnation == id.incarnation().0
+}
+
+/// Returns the latest membership of the cluster that has a leader. An abandoned cluster may have a
+/// higher epoch.
+fn newest_members(nodes: &[NodeReply]) -> Option<&MembersReport> {
+    let all = nodes.iter().filter_map(|node| node.members.as_ref());
+    let cluster = all.clone().max_by_key(|report| (report.leader.is_some(), report.term))?.cluster;
+    all.filter(|report| report.cluster.agrees_with(cluster))
+        .max_by_key(|report| (report.membership.epoch, report.term, report.leader.is_some(), report.cluster.0))
+}
+
+/// Asks each node in a thread of its own, so that a silent one does not delay the others.
+fn ask_all(options: &ClientOptions) -> Vec<NodeReply> {
+    thread::scope(|scope| {
+        let spawn = |&(id, address)| scope.spawn(move || ask(options, id, address));
+        let asked: Vec<_> = options.nodes.iter().map(spawn).collect();
+        asked.into_iter().map(|asked| asked.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))).collect()
+    })
+}
+
+fn ask(options: &ClientOptions, id: NodeId, address: Address) -> NodeReply {
+    let failed = |why, members| NodeReply { id, address, status: Err(why), members };
+    let mut operator = match Operator::connect(options) {
+        Ok(operator) => operator,
+        Err(error) => return failed(NoStatus::Denied(error.to_string()), None),
+    };
+
+    match operator.status(address, options.give_up) {
+        Ok(report) => {
+            let members = operator.members_of(address, options.give_up).ok();
+            NodeReply { id: NodeId(report.node as u16), address, status: Ok(report), members }
+        }
+        // Every valid key may ask for the members.
+        Err(OperatorError::Forbidden(error)) => {
+            failed(NoStatus::Denied(error), operator.members_of(address, options.give_up).ok())
+        }
+        Err(error) => failed(NoStatus::Unreachable(error.to_string()), None),
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use std::net::Ipv4Addr;
+
+    use hovercraft_core::node::CounterValue;
+    use hovercraft_core::{Addresses, ClusterId, Incarnation, Membership};
+
+    use super::*;
+    use crate::reports::REPLIES;
+
+    #[test]
+    fn members_that_the_configuration_does_not_list_are_asked() {
+        let survey = survey(&[2], &[report(1, "leader", 0), report(2, "follower", 0)]);
+        assert_eq!(ids(&survey), [2, 1, 3]);
+        assert_eq!(survey.leader(), Some(NodeId(1)));
+        assert!(survey.unready().contains(&"n3: it does not answer".to_owned()));
+    }
+
+    #[test]
+    fn a_member_that_has_moved_is_listed_once() {
+        let running = [report(1, "leader", 0), report(2, "follower", 0)];
+        let configured = [(NodeId(1), address(1)), (NodeId(2), address(9))];
+        let survey = Survey::with(&configured, |nodes| replies(nodes, &running));
+        assert_eq!(ids(&survey), [1, 2, 3]);
+        assert_eq!(survey.nodes()[1].address, address(2));
+    }
+
+    #[test]
+    fn other_clusters_and_incarnations_are_no_members() {
+        let foreign = StatusReport { cluster: 8, ..report(2, "follower", 0) };
+        let later = StatusReport { incarnation: 2, ..report(3, "follower", 0) };
+        let survey = survey(&[1, 2, 3, 4], &[report(1, "leader", 0), foreign, later, report(4, "follower", 0)]);
+
+        let standings: Vec<_> = survey.nodes().iter().map(|node| survey.standing(node)).collect();
+        let member = Standing::Member(MemberId::new(NodeId(1), Incarnation(1)), MemberRole::Voter);
+        assert_eq!(standings, [member, Standing::Foreign, Standing::NoMember, Standing::NoMember]);
+    }
+
+    #[test]
+    fn the_cluster_with_a_leader_counts_despite_a_lower_epoch() {
+        let mut nodes = replies(&[1, 2].map(|id| (NodeId(id), address(id))), &[]);
+        let mut abandoned = MembersReport { cluster: ClusterId(8), leader: None, term: 9, ..members() };
+        abandoned.membership.epoch = 5;
+        nodes[0].members = Some(members());
+        nodes[1].members = Some(abandoned);
+        assert_eq!(newest_members(&nodes), Some(&members()));
+    }
+
+    #[test]
+    fn nodes_that_wait_for_a_cluster_have_no_membership() {
+        let survey = survey(&[1, 2], &[report(1, "waiting", 0)]);
+        assert_eq!(ids(&survey), [1, 2]);
+        assert!(survey.members().is_none() && survey.outage().is_some() && survey.denial().is_none());
+    }
+
+    #[test]
+    fn a_key_that_may_not_operate_gets_the_members() {
+        let refuse = |&(id, address)| NodeReply {
+            id,
+            address,
+            status: Err(NoStatus::Denied("no right".into())),
+            members: Some(members()),
+        };
+        let survey = Survey::with(&[(NodeId(1), address(1))], |nodes| nodes.iter().map(refuse).collect());
+        assert_eq!(survey.denial(), Some("no right"));
+        assert_eq!(survey.members(), Some(&members()));
+    }
+
+    /// Surveys a cluster of the voters 1 to 3, in which only the nodes of `running` answer.
+    pub(in crate::basic::status) fn survey(configured: &[u16], running: &[StatusReport]) -> Survey {
+        let configured: Vec<_> = configured.iter().map(|id| (NodeId(*id), address(*id))).collect();
+        Survey::with(&configured, |nodes| replies(nodes, running))
+    }
+
+    pub(in crate::basic::status) fn report(node: u32, role: &str, replies: u64) -> StatusReport {
+        let counters = [
+            (REPLIES, replies),
+            ("node.requests_refused_full", 4),
+            ("node.requests_received", 9),
+            ("server.packets_refused_bad_magic", 2),
+            ("server.requests_received", 8),
+        ];
+        StatusReport {
+            node,
+            incarnation: 1,
+            cluster: 7,
+            role: role.into(),
+            term: 3,
+            counters: counters.map(|(name, value)| CounterValue { name: name.into(), value }).into(),
+            ..StatusReport::default()
+        }
+    }
+
+    fn replies(nodes: &[(NodeId, Address)], running: &[StatusReport]) -> Vec<NodeReply> {
+        let reply = |&(id, at)| {
+            let report = running.iter().find(|report| address(report.node as u16) == at);
+            let members = report.filter(|report| !report.is_waiting()).map(|_| members());
+            let status = report.cloned().ok_or(NoStatus::Unreachable("no reply".into()));
+            NodeReply { id, address: at, status, members }
+        };
+        nodes.iter().map(reply).collect()
+    }
+
+    fn members() -> MembersReport {
+        let addresses = |id| Addresses { requests: address(id), peers: address(id + 100), group_requests: None };
+        let voters = [1, 2, 3].map(|id| (MemberId::new(NodeId(id), Incarnation(1)), addresses(id)));
+        MembersReport {
+            group: hovercraft_core::id::GroupId(0),
+            cluster: ClusterId(7),
+            membership: Membership::of_voters(voters),
+            leader: Some(NodeId(1)),
+            term: 3,
+            ..MembersReport::default()
+        }
+    }
+
+    fn address(id: u16) -> Address {
+        Address::v4(Ipv4Addr::LOCALHOST, 7400 + id)
+    }
+
+    fn ids(survey: &Survey) -> Vec<u16> {
+        survey.nodes().iter().map(|node| node.id.0).collect()
+    }
+}

@@ -1,0 +1,59 @@
+//! The definition of one command: [`Command`].
+
+use std::process::ExitCode;
+
+use clap::ArgMatches;
+
+use crate::output::Failure;
+
+type Run = Box<dyn Fn(&ArgMatches) -> Result<ExitCode, Failure> + Send + Sync>;
+
+/// A command of a program, such as `status`.
+pub struct Command {
+    name: &'static str,
+    add_arguments: fn(clap::Command) -> clap::Command,
+    adapt: fn(clap::Command) -> clap::Command,
+    run: Run,
+}
+
+impl Command {
+    /// Creates a command. `A` defines its arguments, and the documentation of `A` is its help.
+    pub fn new<A: clap::Args + 'static>(name: &'static str, run: fn(A) -> Result<ExitCode, Failure>) -> Self {
+        let run = move |matches: &ArgMatches| run(A::from_arg_matches(matches).map_err(Failure::usage)?);
+        Self { name, add_arguments: A::augment_args, adapt: |command| command, run: Box::new(run) }
+    }
+
+    /// Sets a function that adapts the definition to the program, for example to hide options. It
+    /// is called when the [catalog](crate::catalog::catalog) is complete.
+    #[must_use]
+    pub fn adapted(self, adapt: fn(clap::Command) -> clap::Command) -> Self {
+        Self { adapt, ..self }
+    }
+
+    /// Creates a hidden placeholder for a command whose cargo feature, of the same name, is
+    /// disabled. It accepts any arguments, and fails with a message that names the feature.
+    pub(crate) fn left_out(name: &'static str) -> Self {
+        let fail = move |_: &ArgMatches| {
+            Err(Failure::usage(format!("this program was built without the command `{name}`"))
+                .todo(format!("Build it with the feature `{name}` of the crate `hovercraft`.")))
+        };
+        let accept_all = |command: clap::Command| {
+            let all = clap::Arg::new("arguments").num_args(0..).allow_hyphen_values(true).hide(true);
+            let about = format!("Needs the feature `{}` of the crate `hovercraft`", command.get_name());
+            command.about(about).arg(all).disable_help_flag(true).hide(true)
+        };
+        Self { name, add_arguments: accept_all, adapt: |command| command, run: Box::new(fail) }
+    }
+
+    pub(crate) const fn name(&self) -> &'static str {
+        self.name
+    }
+
+    pub(crate) fn run(&self, matches: &ArgMatches) -> Result<ExitCode, Failure> {
+        (self.run)(matches)
+    }
+
+    pub(crate) fn definition(&self) -> clap::Command {
+        (self.adapt)((self.add_arguments)(clap::Command::new(self.name)))
+    }
+}

@@ -1,0 +1,23 @@
+//! Random requests for a service, which `demo`, `bench`, `sim` and `record` send.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use hovercraft_runtime::client::Kind;
+use rand::rngs::SmallRng;
+
+use crate::output::Failure;
+
+/// Draws a random request for the client with the given number.
+pub type Draw = Arc<dyn Fn(&mut SmallRng, u64) -> (Kind, Bytes) + Send + Sync>;
+
+/// Returns the error for a `command` that needs random requests, in a program that defines no
+/// generator for them.
+pub fn missing_requests(command: &str) -> Failure {
+    Failure::usage(format!("`hovercraft {command}` needs requests to send, and this program draws none"))
+        .means("Only the author of a service knows which requests make sense.")
+        .todo(
+            "In `main`, replace `hovercraft::main(name, new)` by \
+             `hovercraft::App::new(name, new).requests(|rng, client| …).run()`.",
+        )
+}
