@@ -8,9 +8,26 @@ use crate::output::Failure;
 
 type Run = Box<dyn Fn(&ArgMatches) -> Result<ExitCode, Failure> + Send + Sync>;
 
+/// The part of the help that lists a command. The parts are in the order in which people come to
+/// need them.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub enum Section {
+    /// Start a cluster on this machine, and send requests. A program's own commands are here by default.
+    Try,
+    /// Write and test a service.
+    Develop,
+    /// Run the processes of a deployment.
+    Run,
+    /// Watch and change a running cluster.
+    Operate,
+    /// Set up the shell and the manual.
+    Other,
+}
+
 /// A command of a program, such as `status`.
 pub struct Command {
     name: &'static str,
+    section: Section,
     add_arguments: fn(clap::Command) -> clap::Command,
     adapt: fn(clap::Command) -> clap::Command,
     run: Run,
@@ -20,7 +37,13 @@ impl Command {
     /// Creates a command. `A` defines its arguments, and the documentation of `A` is its help.
     pub fn new<A: clap::Args + 'static>(name: &'static str, run: fn(A) -> Result<ExitCode, Failure>) -> Self {
         let run = move |matches: &ArgMatches| run(A::from_arg_matches(matches).map_err(Failure::usage)?);
-        Self { name, add_arguments: A::augment_args, adapt: |command| command, run: Box::new(run) }
+        Self {
+            name,
+            section: Section::Try,
+            add_arguments: A::augment_args,
+            adapt: |command| command,
+            run: Box::new(run),
+        }
     }
 
     /// Sets a function that adapts the definition to the program, for example to hide options. It
@@ -28,6 +51,12 @@ impl Command {
     #[must_use]
     pub fn adapted(self, adapt: fn(clap::Command) -> clap::Command) -> Self {
         Self { adapt, ..self }
+    }
+
+    /// Sets the part of the help that lists this command.
+    #[must_use]
+    pub fn in_section(self, section: Section) -> Self {
+        Self { section, ..self }
     }
 
     /// Creates a hidden placeholder for a command whose cargo feature, of the same name, is
@@ -42,11 +71,15 @@ impl Command {
             let about = format!("Needs the feature `{}` of the crate `hovercraft`", command.get_name());
             command.about(about).arg(all).disable_help_flag(true).hide(true)
         };
-        Self { name, add_arguments: accept_all, adapt: |command| command, run: Box::new(fail) }
+        Self { name, section: Section::Try, add_arguments: accept_all, adapt: |command| command, run: Box::new(fail) }
     }
 
     pub(crate) const fn name(&self) -> &'static str {
         self.name
+    }
+
+    pub(crate) const fn section(&self) -> Section {
+        self.section
     }
 
     pub(crate) fn run(&self, matches: &ArgMatches) -> Result<ExitCode, Failure> {

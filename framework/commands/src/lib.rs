@@ -51,5 +51,5 @@ pub mod versions;
 pub use self::any_app::AnyApp;
 pub use self::catalog::Catalog;
 pub use self::command_line::run;
-pub use self::definition::Command;
+pub use self::definition::{Command, Section};
 pub use self::runnable::Runnable;

@@ -5,7 +5,7 @@ use std::process::ExitCode;
 #[cfg(feature = "bench")]
 use hovercraft_bench::workload::Workloads;
 use hovercraft_commands::command::Failure;
-use hovercraft_commands::{Command, Runnable};
+use hovercraft_commands::{Command, Runnable, Section};
 
 use crate::app::App;
 use crate::contents::Contents;
@@ -80,7 +80,8 @@ impl Program {
         self
     }
 
-    /// Adds a command. `A` defines its arguments, and its documentation is the help.
+    /// Adds a command. `A` defines its arguments, and its documentation is the help. The help of the
+    /// program lists the command before `call`.
     #[must_use]
     pub fn command<A: clap::Args + 'static>(
         mut self,
@@ -88,6 +89,19 @@ impl Program {
         run: fn(A) -> Result<ExitCode, Failure>,
     ) -> Self {
         self.contents.catalog.commands.push(Command::new(name, run));
+        self
+    }
+
+    /// Like [`command`](Self::command), for a command that helps to develop a service. The help lists it
+    /// with `sim` and `bench`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn development_command<A: clap::Args + 'static>(
+        mut self,
+        name: &'static str,
+        run: fn(A) -> Result<ExitCode, Failure>,
+    ) -> Self {
+        self.contents.catalog.commands.push(Command::new(name, run).in_section(Section::Develop));
         self
     }
 

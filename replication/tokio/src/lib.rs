@@ -6,8 +6,6 @@
 //!
 //! Users import it from `hovercraft::client`, with the `tokio` feature.
 
-#![forbid(unsafe_code)]
-
 use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
 use std::marker::PhantomData;

@@ -164,6 +164,15 @@ fn invalid_arguments_end_with_exit_code_2() {
 }
 
 #[test]
+fn the_help_begins_with_the_commands_to_try() {
+    let help = run(["--help"]);
+    let list = help.good().lines().skip_while(|line| *line != "Try:");
+    // Further indented lines continue a description.
+    let names = list.filter(|line| !line.starts_with("   ")).filter_map(|line| line.split_whitespace().next());
+    assert_eq!(names.take(9).collect::<Vec<_>>().join(" "), "Try: demo up kv lock redis call Develop: new", "{help:?}");
+}
+
+#[test]
 fn all_commands_have_help_with_examples() {
     for command in [
         &["--help"][..],

@@ -68,7 +68,7 @@ pub fn main() -> ExitCode {
         .app(App::new("counter", Counter::default).about("A single counter: the example in the README"))
         .app(synthetic)
         .command("kv", kv::run)
-        .command("new", new::run)
+        .development_command("new", new::run)
         .command("lock", lock::run);
     #[cfg(feature = "bench")]
     let program =

@@ -1,7 +1,8 @@
 //! The list of all commands: parses the arguments of this process, and runs the one that they name.
 
+mod help;
+
 use std::ffi::OsString;
-use std::io::IsTerminal as _;
 use std::process::ExitCode;
 use std::sync::OnceLock;
 
@@ -10,7 +11,7 @@ use hovercraft_core::Format;
 
 use crate::basic::{call, cluster, demo, doctor, key, manual, node, record, roles, status, up};
 use crate::catalog::{CATALOG, Catalog, catalog};
-use crate::definition::Command;
+use crate::definition::{Command, Section};
 use crate::naming::{self, program_name};
 use crate::output::{self, Failure};
 use crate::processes;
@@ -23,35 +24,53 @@ static COMMANDS: OnceLock<Vec<Command>> = OnceLock::new();
 
 /// Returns the basic commands and the program's `additional` ones, in the order of the help.
 fn all_commands(mut additional: Vec<Command>) -> Vec<Command> {
-    let mut optional = |name| match additional.iter().position(|command| command.name() == name) {
-        Some(position) => additional.remove(position),
-        None => Command::left_out(name),
-    };
-    let mut all = vec![
-        // Without a checked load, `demo` explains that if it is used, but is not advertised.
-        Command::new("demo", |args| demo::run(&args))
-            .adapted(|demo| demo.hide(catalog().apps.iter().all(|app| app.checked.is_none()))),
-        Command::new("up", |args| up::run(&args)),
-        Command::new("node", |args| node::run(&args)),
-        Command::new("aggregator", |args| roles::aggregator(&args)),
-        Command::new("gateway", |args| roles::gateway(&args)),
-        Command::new("router", |args| roles::router(&args)),
-        Command::new("call", call::run),
-        optional("http"),
-        Command::new("status", |args| status::run(&args)),
-        optional("top"),
-        Command::new("doctor", |args| doctor::run(&args)),
-        Command::new("cluster", |args| cluster::run(&args)),
-        Command::new("key", |args| key::run(&args)),
-        Command::new("record", |args| record::run(&args)),
-        optional("sim"),
-        optional("bench"),
-    ];
+    let [sim, bench, http, top] = ["sim", "bench", "http", "top"].map(|name| {
+        match additional.iter().position(|command| command.name() == name) {
+            Some(position) => additional.remove(position),
+            None => Command::left_out(name),
+        }
+    });
+    // Without a checked load, `demo` explains that if it is used, but is not advertised.
+    let demo = Command::new("demo", |args| demo::run(&args))
+        .adapted(|demo| demo.hide(catalog().apps.iter().all(|app| app.checked.is_none())));
+
+    let mut all = vec![demo, Command::new("up", |args| up::run(&args))];
     all.append(&mut additional);
-    all.extend([
-        Command::new("completions", |args| manual::completions(args, own_definition())),
-        Command::new("manual", |args| manual::pages(args, own_definition())),
-    ]);
+    let mut add = |section, commands: Vec<Command>| {
+        all.extend(commands.into_iter().map(|command| command.in_section(section)));
+    };
+    add(Section::Try, vec![Command::new("call", call::run)]);
+    add(Section::Develop, vec![sim, bench, Command::new("record", |args| record::run(&args))]);
+    add(
+        Section::Run,
+        vec![
+            Command::new("node", |args| node::run(&args)),
+            Command::new("aggregator", |args| roles::aggregator(&args)),
+            Command::new("gateway", |args| roles::gateway(&args)),
+            Command::new("router", |args| roles::router(&args)),
+            http,
+        ],
+    );
+    add(
+        Section::Operate,
+        vec![
+            Command::new("status", |args| status::run(&args)),
+            top,
+            Command::new("doctor", |args| doctor::run(&args)),
+            Command::new("cluster", |args| cluster::run(&args)),
+            Command::new("key", |args| key::run(&args)),
+        ],
+    );
+    add(
+        Section::Other,
+        vec![
+            Command::new("completions", |args| manual::completions(args, own_definition())),
+            Command::new("manual", |args| manual::pages(args, own_definition())),
+        ],
+    );
+
+    // The sort is stable, so the program's own commands come first in their section, except for `demo` and `up`.
+    all.sort_by_key(Command::section);
     all
 }
 
@@ -68,7 +87,7 @@ pub fn run(name: String, mut catalog: Catalog, arguments: Vec<OsString>) -> Exit
     processes::die_with_parent();
     let result = match definition(commands).try_get_matches_from(arguments) {
         Ok(matches) => dispatch(commands, &matches),
-        Err(message) => Ok(explain_usage(&message)),
+        Err(message) => Ok(help::explain_usage(message)),
     };
     #[cfg(feature = "opentelemetry")]
     crate::logging::otlp::flush();
@@ -111,40 +130,7 @@ fn definition(commands: &[Command]) -> clap::Command {
     if let Some(about) = &catalog.about {
         command = command.about(about.lines().next().unwrap_or_default().to_owned()).long_about(about.to_owned());
     }
-    naming::own_help(command.after_help(examples()))
-}
-
-/// Returns the text at the end of the help: the examples and the exit codes.
-fn examples() -> String {
-    let catalog = catalog();
-    let built_in = [("up", "run 3 nodes on this machine until Ctrl-C"), ("status", "the state of every node")];
-    let own = catalog.examples.iter().map(|(arguments, does)| (arguments.as_str(), does.as_str()));
-    let mut all: Vec<(&str, &str)> = own.collect();
-    if all.is_empty() {
-        all.extend(built_in);
-    }
-    let lines = all.iter().map(|(arguments, does)| {
-        let command = format!("{} {arguments}", program_name());
-        format!("  {command:<35}  {does}").trim_end().to_owned()
-    });
-    format!(
-        "Examples:\n{}\n\n\
-         Exit codes: 0 success, 1 the command or a check failed, 2 invalid arguments or configuration.",
-        lines.collect::<Vec<_>>().join("\n")
-    )
-}
-
-/// Prints the help or version that was asked for, or what is wrong with the arguments.
-fn explain_usage(message: &clap::Error) -> ExitCode {
-    if message.use_stderr() {
-        _ = message.print();
-        return output::EXIT_USAGE.into();
-    }
-    let text = message.render();
-    let has_colours = std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none();
-    let text = if has_colours { text.ansi().to_string() } else { text.to_string() };
-    output::say_bytes(output::wrapped(&text, output::terminal_width().min(100)).as_bytes());
-    ExitCode::SUCCESS
+    help::with_sections(naming::own_help(command.after_help(help::examples())), commands)
 }
 
 #[cfg(test)]
@@ -154,6 +140,34 @@ mod tests {
     #[test]
     fn the_command_line_definition_is_valid() {
         definition(&all_commands(Vec::new())).debug_assert();
+    }
+
+    #[test]
+    fn the_help_lists_the_commands_in_the_order_of_use() {
+        /// Does nothing.
+        #[derive(clap::Args)]
+        struct Nothing {}
+
+        let own = |name| Command::new(name, |_: Nothing| Ok(ExitCode::SUCCESS));
+        let mut additional = vec![own("kv"), own("new").in_section(Section::Develop)];
+        additional.extend(["lock", "http", "top", "sim", "bench"].map(own));
+        let help = definition(&all_commands(additional)).render_help().to_string();
+
+        let list = help.lines().skip_while(|line| *line != "Try:").take_while(|line| *line != "Options:");
+        let names: Vec<&str> = list.filter_map(|line| line.split_whitespace().next()).collect();
+        // `demo` is hidden, because this program has no service.
+        let expected = "Try: up kv lock call Develop: new sim bench record Run: node aggregator gateway router http \
+                        Operate: status top doctor cluster key Other: completions manual help";
+        assert_eq!(names.join(" "), expected, "{help}");
+    }
+
+    #[test]
+    fn cluster_points_to_status() {
+        for name in ["status", "members"] {
+            let parsed = definition(&all_commands(Vec::new())).try_get_matches_from(["hovercraft", "cluster", name]);
+            let message = help::with_tip(parsed.expect_err(name)).to_string();
+            assert!(message.contains("`hovercraft status`"), "{message}");
+        }
     }
 
     #[test]

@@ -13,7 +13,7 @@ use hovercraft_runtime::metrics::telemetry::{STAGES, TOTAL, stage_name};
 use super::finding::Finding;
 use super::finding::Severity::{Advice, Critical, Warning};
 use super::interval::{Activity, Interval};
-use super::outage::{NOT_SERVING, START_IT, halt_remedy, outage};
+use super::outage::{START_IT, halt_remedy, outage};
 use crate::output::{counted, short_bytes, short_time};
 use crate::reports::{counter, describe_quota, waits};
 
@@ -404,6 +404,7 @@ mod tests {
     use hovercraft_core::node::{CounterValue, QuotaStatus, StatusReport};
 
     use super::*;
+    use crate::health::outage::NOT_SERVING;
 
     /// The causes after a change of a healthy cluster, which n1 leads.
     fn causes(change: impl FnOnce(&mut Interval)) -> Vec<&'static str> {

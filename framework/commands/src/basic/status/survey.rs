@@ -289,7 +289,7 @@ pub(super) mod tests {
 
     #[test]
     fn a_key_that_may_not_operate_gets_the_members() {
-        let refuse = |&(id, address)| NodeReply {
+        let refuse = |&(id, address): &(NodeId, Address)| NodeReply {
             id,
             address,
             status: Err(NoStatus::Denied("no right".into())),

@@ -6,7 +6,6 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::mpsc::{self, Receiver};
 
-use hovercraft_core::Mode;
 use hovercraft_runtime::config::{ClusterConfig, Durability, FanOut, GatewaySection};
 use serde_json::json;
 

@@ -1,0 +1,96 @@
+//! The help of the whole program, and the messages about wrong arguments.
+
+use std::io::IsTerminal as _;
+use std::process::ExitCode;
+
+use clap::error::{ContextKind, ContextValue};
+
+use crate::catalog::catalog;
+use crate::definition::{Command, Section};
+use crate::naming::program_name;
+use crate::output;
+
+/// Makes the help of `program` list its `commands` under the headings of their sections. Clap has only
+/// one heading for all subcommands, so a template replaces its list.
+pub(super) fn with_sections(program: clap::Command, commands: &[Command]) -> clap::Command {
+    let mut rows = Vec::new();
+    for command in commands {
+        if let Some(shown) = program.find_subcommand(command.name()).filter(|found| !found.is_hide_set()) {
+            let about = shown.get_about().map(ToString::to_string).unwrap_or_default();
+            rows.push((command.section(), command.name(), about));
+        }
+    }
+    // Clap adds this command only when it parses.
+    rows.push((Section::Other, "help", "Print this message, or the help of a command".to_owned()));
+
+    let header = *program.get_styles().get_header();
+    let literal = *program.get_styles().get_literal();
+    let width = rows.iter().map(|(_, name, _)| name.len()).max().unwrap_or(0);
+    let mut sections = Vec::new();
+    for rows in rows.chunk_by(|one, next| one.0 == next.0) {
+        let mut text = format!("{header}{}:{header:#}", heading(rows[0].0));
+        for (_, name, about) in rows {
+            text += &format!("\n  {literal}{name:<width$}{literal:#}  {about}");
+        }
+        sections.push(text);
+    }
+
+    // The list is no part of the template, because a description may contain braces.
+    let template = "{about-with-newline}\n{usage-heading} {usage}\n\n{before-help}";
+    let options = format!("{header}Options:{header:#}\n{{options}}{{after-help}}");
+    program.before_help(sections.join("\n\n")).help_template(format!("{template}{options}"))
+}
+
+const fn heading(section: Section) -> &'static str {
+    match section {
+        Section::Try => "Try",
+        Section::Develop => "Develop",
+        Section::Run => "Run",
+        Section::Operate => "Operate",
+        Section::Other => "Other",
+    }
+}
+
+/// Returns the text at the end of the help: the examples and the exit codes.
+pub(super) fn examples() -> String {
+    let catalog = catalog();
+    let built_in = [("up", "run 3 nodes on this machine until Ctrl-C"), ("status", "the state of every node")];
+    let own = catalog.examples.iter().map(|(arguments, does)| (arguments.as_str(), does.as_str()));
+    let mut all: Vec<(&str, &str)> = own.collect();
+    if all.is_empty() {
+        all.extend(built_in);
+    }
+    let lines = all.iter().map(|(arguments, does)| {
+        let command = format!("{} {arguments}", program_name());
+        format!("  {command:<35}  {does}").trim_end().to_owned()
+    });
+    format!(
+        "Examples:\n{}\n\n\
+         Exit codes: 0 success, 1 the command or a check failed, 2 invalid arguments or configuration.",
+        lines.collect::<Vec<_>>().join("\n")
+    )
+}
+
+/// Prints the help or version that was asked for, or what is wrong with the arguments.
+pub(super) fn explain_usage(message: clap::Error) -> ExitCode {
+    if message.use_stderr() {
+        _ = with_tip(message).print();
+        return output::EXIT_USAGE.into();
+    }
+    let text = message.render();
+    let has_colours = std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none();
+    let text = if has_colours { text.ansi().to_string() } else { text.to_string() };
+    output::say_bytes(output::wrapped(&text, output::terminal_width().min(100)).as_bytes());
+    ExitCode::SUCCESS
+}
+
+/// Points to `status` if the user has looked for it elsewhere, as in `cluster members`.
+pub(super) fn with_tip(mut error: clap::Error) -> clap::Error {
+    if let Some(ContextValue::String(name)) = error.get(ContextKind::InvalidSubcommand)
+        && matches!(name.as_str(), "status" | "members")
+    {
+        let tip = format!("`{} status` shows the members and their state", program_name());
+        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
+    }
+    error
+}
