@@ -1,0 +1,40 @@
+//! `hovercraft cluster transfer`: transfers the leadership to another node.
+
+use std::process::ExitCode;
+
+use hovercraft_core::NodeId;
+use hovercraft_runtime::client::TransferError;
+use serde_json::json;
+
+use super::contact::{Contact, Options, no_leader, parse_node};
+use crate::output::Failure;
+
+/// Transfer the leadership to a node. Clients wait for a few round trips.
+///
+/// A leader that is asked to stop (Ctrl-C or SIGTERM) transfers its leadership by itself.
+#[derive(clap::Args, Debug)]
+#[command(after_help = "Exit code 1 if the transfer is not complete within the timeout.\n\n\
+    Examples:\n  \
+        hovercraft cluster transfer 2        make n2 the leader\n  \
+        hovercraft cluster transfer          make any other node the leader")]
+pub(super) struct Args {
+    /// The new leader [default: the other node with the most complete log].
+    #[arg(value_name = "NODE", value_parser = parse_node)]
+    to: Option<NodeId>,
+    #[command(flatten)]
+    options: Options,
+}
+
+pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
+    let mut contact = Contact::new(&args.options)?;
+    let (before, after) = contact.operator.transfer(args.to, contact.timeout).map_err(|error| match error {
+        TransferError::Operator(error) => error.into(),
+        TransferError::NoLeader => no_leader(),
+        TransferError::Diverged(_) => Failure::new(error).todo("`hovercraft status` says more."),
+        TransferError::OnlyVoter => Failure::new(error).todo("`hovercraft status` lists the nodes and their roles."),
+    })?;
+    let leader = after.leader.map(|leader| leader.0);
+    args.options
+        .print(json!({ "before": before.0, "leader": leader }), format_args!("n{} is the leader", leader.unwrap_or(0)));
+    Ok(ExitCode::SUCCESS)
+}

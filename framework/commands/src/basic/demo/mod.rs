@@ -1,0 +1,404 @@
+//! `hovercraft demo`: kills the leader of a cluster under load, and checks what the clients saw.
+//!
+//! The service decides what the clients send, and whether their history is correct:
+//! [`CheckedLoad`].
+
+mod measures;
+mod report;
+
+use std::fmt::Display;
+use std::path::PathBuf;
+use std::process::ExitCode;
+use std::sync::Arc;
+use std::time::Duration;
+
+use hovercraft_runtime::config::FanOut;
+use r2p2::Instant;
+use r2p2_udp::Clock;
+
+use self::measures::Measures;
+use self::report::{Replies, Report};
+use crate::args::{FanOutArg, ModeArg};
+use crate::catalog::catalog;
+use crate::checked::{CheckedLoad, Clients, Plan, Progress, Record};
+use crate::local::{self, LocalCluster};
+use crate::output::{Failure, counted, grouped, say, tell};
+use crate::place::ClusterFiles;
+use crate::processes::{Event, Events, NodeCommand};
+use crate::reports::counter;
+use crate::requests::missing_requests;
+
+/// Run a cluster on this machine, kill its leader under load, and check that nothing was lost.
+///
+/// Concurrent clients use the replicated service. Under this load the demo kills the
+/// aggregator with kill -9, starts a new one, and then kills the leader with kill -9. Afterwards it
+/// checks the recorded operations of all clients. First, there must be one order of all operations
+/// that explains every reply (linearizability). Second, every acknowledged write must have been
+/// executed exactly once.
+#[derive(clap::Args, Debug)]
+#[command(
+    after_help = "Exit code 0 only if every check passes. Needs no privileges, and leaves only its report on disk.\n\n\
+    Examples:\n  \
+        hovercraft demo\n  \
+        hovercraft demo --nodes 5 --drop 1%      every node discards 1 % of its datagrams\n  \
+        hovercraft demo --mode hovercraft        without an aggregator\n  \
+        hovercraft demo --mode raft              plain Raft, the baseline\n  \
+        hovercraft demo --json | tail -1 | jq .failover_ms"
+)]
+pub(crate) struct Args {
+    /// Number of nodes, 3 to 9; at least 3, because one is killed.
+    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u16).range(3..=9))]
+    nodes: u16,
+    /// Replication mode.
+    #[arg(long, value_enum, default_value_t = ModeArg::HovercraftPlusPlus)]
+    mode: ModeArg,
+    /// How a request reaches all nodes [default: multicast if it works on this machine, else
+    /// unicast].
+    #[arg(long, value_enum)]
+    fan_out: Option<FanOutArg>,
+    /// Duration of the load in seconds, 2 to 300.
+    #[arg(long, value_name = "N", default_value_t = 6, value_parser = clap::value_parser!(u16).range(2..=300))]
+    seconds: u16,
+    /// Number of concurrent clients, 1 to 256.
+    #[arg(long, value_name = "N", default_value_t = 8, value_parser = clap::value_parser!(u16).range(1..=256))]
+    clients: u16,
+    /// Operations that each client keeps in flight, 1 to 64.
+    #[arg(long, value_name = "N", default_value_t = 4, value_parser = clap::value_parser!(u16).range(1..=64))]
+    in_flight: u16,
+    /// Share of received datagrams that every node discards on purpose, such as 1% or 0.01.
+    #[arg(long, value_name = "SHARE", value_parser = crate::command::parse_share, default_value = "0")]
+    drop: f64,
+    /// Directory for the report [default: a new one in the system's temporary directory].
+    #[arg(long, value_name = "DIRECTORY")]
+    report: Option<PathBuf>,
+    /// Print the result as one JSON object on stdout, and the progress on stderr.
+    #[arg(long)]
+    json: bool,
+}
+
+/// Time limit for the cluster to recover from a kill; beyond it the demo fails.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum number of operations of the whole run, which bounds the memory of the history. Clients
+/// slow down to stay below it.
+const OPERATIONS_MAX: f64 = 1e6;
+/// Interval at which the demo checks a condition that it waits for.
+const PACE: Duration = Duration::from_millis(5);
+/// Error text with which the demo ends when a signal such as Ctrl-C stops it.
+const INTERRUPTED: &str = "interrupted";
+
+pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
+    if args.mode == ModeArg::Unreplicated {
+        return Err(Failure::usage("the demo kills a node, but mode unreplicated has only one")
+            .todo("Use --mode hovercraft++, hovercraft or raft."));
+    }
+    let checked = catalog().apps.iter().find_map(|app| Some((app, app.checked.as_ref()?)));
+    let (app, new_load) = checked.ok_or_else(|| missing_requests("demo"))?;
+    let load = Arc::from(new_load(usize::from(args.clients) * usize::from(args.in_flight)));
+    let progress = ProgressLog { clock: Clock::new(), to_stderr: args.json };
+    let events = Events::listen()?;
+    let (mut config, ports, note) = local::new_config(usize::from(args.nodes), args.fan_out.map(FanOut::from))?;
+    if let Some(note) = note {
+        progress.tell(format_args!("note: {note}"));
+    }
+    config.mode = args.mode.into();
+    config.faults.loss = args.drop;
+    progress.tell(format_args!("starting {} nodes in mode {}", args.nodes, config.mode.name()));
+    let node =
+        if app.start_recording.is_some() { NodeCommand::Recording(&app.name) } else { NodeCommand::Own(&app.name) };
+    let mut cluster = LocalCluster::start(config, Some(ports), ClusterFiles::temporary()?, node)?;
+    let Some(leader) = cluster.wait_ready(&events)? else { return Err(interrupted()) };
+    progress.tell(format_args!("ready: n{leader} is the leader"));
+
+    let directory = args.report.clone().unwrap_or_else(local::report_directory);
+    let examined = Run::begin(args, &load, &mut cluster, &events, &progress).finish(args, &*load);
+    let mut report = examined.inspect_err(|failure| {
+        if failure.what() != INTERRUPTED {
+            copy_logs(&mut cluster, &directory);
+            tell(format_args!("the nodes' logs are in {}", directory.display()));
+        }
+    })?;
+    cluster.stop(&events);
+    let html = report.write(&directory).map_err(|error| {
+        Failure::new(format!("cannot write the report to {}: {error}", directory.display()))
+            .todo("Choose another directory with --report DIRECTORY.")
+    });
+    if !report.passed {
+        copy_logs(&mut cluster, &directory);
+    }
+    drop(cluster);
+    summarize(&report, &progress);
+    let html = html?;
+    progress.tell(format_args!("report written to {}", html.display()));
+    if args.json {
+        say(report.to_json());
+    }
+    Ok(if report.passed { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// Prints the progress, with the time since the start.
+struct ProgressLog {
+    clock: Clock,
+    to_stderr: bool,
+}
+
+impl ProgressLog {
+    fn tell(&self, line: impl Display) {
+        let seconds = self.clock.now().since(Instant::ZERO).as_secs_f64();
+        self.plain(format_args!("{seconds:6.2} s  {line}"));
+    }
+
+    fn plain(&self, line: impl Display) {
+        if self.to_stderr { tell(line) } else { say(line) }
+    }
+}
+
+/// A cluster under load.
+struct Run<'a> {
+    cluster: &'a mut LocalCluster,
+    events: &'a Events,
+    progress: &'a ProgressLog,
+    clients: Clients,
+    clock: Clock,
+    start: Instant,
+    /// Planned duration of the demo's client load. The load lasts longer if killing nodes and
+    /// waiting for the cluster to recover takes longer.
+    length: Duration,
+}
+
+impl<'a> Run<'a> {
+    /// Puts load on the cluster.
+    fn begin(
+        args: &Args,
+        load: &Arc<dyn CheckedLoad>,
+        cluster: &'a mut LocalCluster,
+        events: &'a Events,
+        progress: &'a ProgressLog,
+    ) -> Self {
+        let clock = Clock::new();
+        let (length, options) = (Duration::from_secs(args.seconds.into()), cluster.client_options());
+        let may_submit =
+            move |it: Progress| it.all as f64 <= OPERATIONS_MAX * it.elapsed.div_duration_f64(length).clamp(0.05, 1.0);
+        let mut clients = Clients::start(Plan {
+            clock,
+            clients: args.clients.into(),
+            in_flight: args.in_flight.into(),
+            options: Box::new(move |_| Ok(options.clone())),
+            may_submit: Box::new(may_submit),
+            crashes: None,
+            // The nodes may record each new session, so new clients would never read that record to
+            // its end.
+            reads_with_new_client: false,
+        });
+        progress.tell(format_args!(
+            "load: {} with {} in flight each ({})",
+            counted(args.clients.into(), "client"),
+            counted(args.in_flight.into(), "operation"),
+            load.operations()
+        ));
+        let start = clock.now();
+        clients.begin(load);
+        Self { cluster, events, progress, clients, clock, start, length }
+    }
+
+    /// Runs the rest of the demo. Under load, it kills the aggregator (the process that merges the
+    /// followers' acknowledgements) and then the leader. When the load has ended, it computes
+    /// throughput and latency, and checks the clients' history of operations.
+    fn finish(mut self, args: &Args, load: &dyn CheckedLoad) -> Result<Report, Failure> {
+        self.wait_until(self.start + self.length / 5, || false)?;
+        self.kill_the_aggregator()?;
+        self.wait_until(self.start + self.length * 2 / 5, || false)?;
+        let (victim, killed, dead) = self.kill_the_leader()?;
+        self.wait_until(self.start + self.length, || false)?;
+        let (end, cluster, progress) = (self.clock.now(), &*self.cluster, self.progress);
+        let Record { history, replies, retransmitted, bundled, errors, .. } = self.clients.finish();
+        let reports = cluster.reports();
+        progress
+            .tell(format_args!("checking the history of {} operations", grouped(history.operations().count() as u64)));
+        let Measures { answered, unknown, throughput_ops_s, latency_us, failover, replies_by_step } =
+            measures::measure(&history, self.start, end, killed, dead);
+        let mut judgement = self.clients.judge(load, history);
+        let no_recovery = failover.is_none().then(|| "no operation submitted after the kill was answered".to_owned());
+        judgement.reason = judgement.reason.or(errors.into_iter().next()).or(no_recovery);
+        let replies = |entry: &hovercraft_runtime::config::NodeEntry| {
+            let count = |address| replies.get(address).copied().unwrap_or(0);
+            Replies { node: entry.id, replies: count(&entry.requests) }
+        };
+        Ok(Report {
+            passed: judgement.passed(),
+            nodes: usize::from(args.nodes),
+            mode: cluster.config.mode.name().to_owned(),
+            fan_out: match cluster.config.fan_out {
+                FanOut::Auto => "multicast".to_owned(),
+                FanOut::Unicast => "unicast".to_owned(),
+            },
+            clients: args.clients.into(),
+            in_flight: args.in_flight.into(),
+            seconds: args.seconds.into(),
+            drop: args.drop,
+            operations: answered,
+            unknown,
+            throughput_ops_s,
+            limited_by_clients: self.clients.was_limited(),
+            p50_us: latency_us.value_at_quantile(0.5),
+            p99_us: latency_us.value_at_quantile(0.99),
+            max_us: latency_us.max(),
+            killed: victim,
+            leader_after: local::leader_of(&reports).unwrap_or(0),
+            failover_ms: failover.map_or(0.0, |gap| (gap.as_secs_f64() * 1e6).round() / 1e3),
+            killed_at_ms: killed.since(self.start).as_secs_f64() * 1e3,
+            judgement,
+            replies: cluster.config.nodes.iter().map(replies).collect(),
+            bodies_fetched: reports.iter().map(|report| counter(report, "node.bodies_fetched")).sum(),
+            retransmitted,
+            bundled,
+            report: None,
+            replies_by_step,
+        })
+    }
+
+    /// Waits until the deadline, or until `done` returns true. Fails if this program is asked to end.
+    fn wait_until(&self, deadline: Instant, mut done: impl FnMut() -> bool) -> Result<(), Failure> {
+        while !done() && self.clock.now() < deadline {
+            if self.events.wait(PACE.min(deadline.since(self.clock.now()))) == Some(Event::Stop) {
+                return Err(interrupted());
+            }
+        }
+        Ok(())
+    }
+
+    /// Kills the aggregator, if there is one, and starts a new one after a tenth of the planned
+    /// duration of the load.
+    fn kill_the_aggregator(&mut self) -> Result<(), Failure> {
+        let missed = |cluster: &LocalCluster| {
+            let of = |name| cluster.reports().iter().map(|report| counter(report, name)).sum::<u64>();
+            (of("node.agg_commits_received"), of("node.agg_commits_missed"))
+        };
+        let Some(mut aggregator) = self.cluster.aggregator.take() else { return Ok(()) };
+        let (taken, before) = missed(self.cluster);
+        aggregator.kill();
+        self.progress.tell(format_args!(
+            "killed the aggregator with kill -9 (pid {}); nodes had received {} messages from it",
+            aggregator.pid(),
+            grouped(taken)
+        ));
+        self.cluster.aggregator = Some(aggregator);
+        let answered = self.clients.total();
+        self.wait_until(self.clock.now() + self.length / 10, || false)?;
+        let (taken, after) = missed(self.cluster);
+        self.progress.tell(format_args!(
+            "{} more operations answered without an aggregator; timeouts of the leader waiting for it: {}",
+            grouped(self.clients.total() - answered),
+            after.saturating_sub(before)
+        ));
+        self.cluster.start_roles()?;
+        self.progress.tell("started a new aggregator");
+        self.wait_until(self.clock.now() + RECOVERY_TIMEOUT, || missed(self.cluster).0 > taken)?;
+        if missed(self.cluster).0 == taken {
+            return Err(Failure::new(format!(
+                "the leader did not start to use the new aggregator within {RECOVERY_TIMEOUT:?}"
+            )));
+        }
+        self.progress.tell("the leader uses the new aggregator");
+        Ok(())
+    }
+
+    /// Kills the leader, and waits until the cluster answers again. Returns the killed node, the time
+    /// at which the signal was sent, and the time at which the process was gone.
+    fn kill_the_leader(&mut self) -> Result<(u16, Instant, Instant), Failure> {
+        let (clock, progress, answered) = (self.clock, self.progress, self.clients.total());
+        progress.tell(format_args!("{} operations answered so far", grouped(answered)));
+        if answered == 0 {
+            return Err(Failure::new("the cluster has a leader but answers no requests")
+                .means("Requests do not reach the nodes, or replies do not reach the clients.")
+                .todo("A firewall may filter multicast on loopback: try --fan-out unicast."));
+        }
+        let mut victim = None;
+        self.wait_until(clock.now() + RECOVERY_TIMEOUT, || {
+            victim = self.cluster.leader();
+            victim.is_some()
+        })?;
+        let no_leader = || Failure::new("the cluster lost its leader under load and did not elect another");
+        let victim = victim.ok_or_else(no_leader)?;
+        let node = self.cluster.nodes.get_mut(&victim).ok_or_else(no_leader)?;
+        let killed = clock.now();
+        node.kill();
+        let dead = clock.now();
+        self.clients.note_fault(dead);
+        progress.tell(format_args!("killed the leader n{victim} with kill -9 (pid {})", node.pid()));
+        self.wait_until(dead + RECOVERY_TIMEOUT, || self.clients.recovered().is_some())?;
+        progress.tell(match self.clients.recovered().map(|back| back.since(killed).as_secs_f64() * 1e3) {
+            Some(ms) => format!("the cluster answers again {ms:.0} ms after the kill"),
+            None => format!("the cluster did not answer within {RECOVERY_TIMEOUT:?} after the kill"),
+        });
+        Ok((victim, killed, dead))
+    }
+}
+
+fn summarize(report: &Report, progress: &ProgressLog) {
+    let judgement = &report.judgement;
+    let replies: Vec<String> =
+        report.replies.iter().map(|replies| format!("n{} {}", replies.node, grouped(replies.replies))).collect();
+    progress.plain("");
+    progress.plain(format_args!(
+        "operations       {} answered, {} with unknown outcome, {} sent in bundles",
+        grouped(report.operations),
+        report.unknown,
+        grouped(report.bundled)
+    ));
+    let note = if report.limited_by_clients { " (limited by the clients, to keep the history checkable)" } else { "" };
+    progress.plain(format_args!(
+        "throughput       {} operations/s, including the failover{note}",
+        grouped(report.throughput_ops_s)
+    ));
+    progress.plain(format_args!(
+        "latency          p50 {} µs, p99 {} µs, max {} µs",
+        grouped(report.p50_us),
+        grouped(report.p99_us),
+        grouped(report.max_us)
+    ));
+    progress.plain(format_args!("failover         {:.1} ms without a reply", report.failover_ms));
+    progress.plain(format_args!("replies          {} (n{} was killed)", replies.join(", "), report.killed));
+    if report.drop > 0.0 {
+        progress.plain(format_args!(
+            "loss             {} % of datagrams; {} request bodies fetched from other nodes, {} requests retransmitted",
+            report.drop * 100.0,
+            grouped(report.bodies_fetched),
+            grouped(report.retransmitted)
+        ));
+    }
+    progress.plain(format_args!(
+        "{:<16} {} acknowledged {}s lost, {} executed twice",
+        format!("{}s", judgement.counted),
+        judgement.lost_acknowledged,
+        judgement.counted,
+        judgement.duplicated
+    ));
+    progress.plain(format_args!(
+        "linearizable     {} ({} {})",
+        report.verdict(),
+        judgement.parts,
+        judgement.parts_name
+    ));
+    if let Some(reason) = &judgement.reason {
+        progress.plain(format_args!("\n{reason}"));
+    }
+    progress.plain("");
+    progress.tell(if report.passed {
+        "PASSED: no acknowledged write was lost, and none was executed twice"
+    } else {
+        "FAILED"
+    });
+}
+
+fn interrupted() -> Failure {
+    Failure::new(INTERRUPTED).means("The cluster is stopped; there is no result.")
+}
+
+fn copy_logs(cluster: &mut LocalCluster, directory: &std::path::Path) {
+    _ = hovercraft_runtime::trusted::create_directory(directory);
+    let logs = cluster.files.directory().to_owned();
+    for (role, _) in cluster.processes() {
+        _ = std::fs::read(role.log(&logs))
+            .and_then(|log| hovercraft_runtime::trusted::write(&role.log(directory), log));
+    }
+}

@@ -1,0 +1,185 @@
+//! The list of all commands: parses the arguments of this process, and runs the one that they name.
+
+mod help;
+
+use std::ffi::OsString;
+use std::process::ExitCode;
+use std::sync::OnceLock;
+
+use clap::ArgMatches;
+use hovercraft_core::Format;
+
+use crate::basic::{call, cluster, demo, doctor, key, manual, node, record, roles, status, up};
+use crate::catalog::{CATALOG, Catalog, catalog};
+use crate::definition::{Command, Section};
+use crate::naming::{self, program_name};
+use crate::output::{self, Failure};
+use crate::processes;
+
+/// Name and version of this library, as `--version` prints them.
+const LIBRARY: &str = concat!("HovercRaft ", env!("CARGO_PKG_VERSION"));
+
+/// All commands of this process. They are set once, when the program starts.
+static COMMANDS: OnceLock<Vec<Command>> = OnceLock::new();
+
+/// Returns the basic commands and the program's `additional` ones, in the order of the help.
+fn all_commands(mut additional: Vec<Command>) -> Vec<Command> {
+    let [sim, bench, http, top] = ["sim", "bench", "http", "top"].map(|name| {
+        match additional.iter().position(|command| command.name() == name) {
+            Some(position) => additional.remove(position),
+            None => Command::left_out(name),
+        }
+    });
+    // Without a checked load, `demo` explains that if it is used, but is not advertised.
+    let demo = Command::new("demo", |args| demo::run(&args))
+        .adapted(|demo| demo.hide(catalog().apps.iter().all(|app| app.checked.is_none())));
+
+    let mut all = vec![demo, Command::new("up", |args| up::run(&args))];
+    all.append(&mut additional);
+    let mut add = |section, commands: Vec<Command>| {
+        all.extend(commands.into_iter().map(|command| command.in_section(section)));
+    };
+    add(Section::Try, vec![Command::new("call", call::run)]);
+    add(Section::Develop, vec![sim, bench, Command::new("record", |args| record::run(&args))]);
+    add(
+        Section::Run,
+        vec![
+            Command::new("node", |args| node::run(&args)),
+            Command::new("aggregator", |args| roles::aggregator(&args)),
+            Command::new("gateway", |args| roles::gateway(&args)),
+            Command::new("router", |args| roles::router(&args)),
+            http,
+        ],
+    );
+    add(
+        Section::Operate,
+        vec![
+            Command::new("status", |args| status::run(&args)),
+            top,
+            Command::new("doctor", |args| doctor::run(&args)),
+            Command::new("cluster", |args| cluster::run(&args)),
+            Command::new("key", |args| key::run(&args)),
+        ],
+    );
+    add(
+        Section::Other,
+        vec![
+            Command::new("completions", |args| manual::completions(args, own_definition())),
+            Command::new("manual", |args| manual::pages(args, own_definition())),
+        ],
+    );
+
+    // The sort is stable, so the program's own commands come first in their section, except for `demo` and `up`.
+    all.sort_by_key(Command::section);
+    all
+}
+
+/// Runs the command that `arguments` name, and returns its exit code. `name` is the name of the
+/// program in all texts. The first argument is the path of the executable file, as in
+/// [`std::env::args_os`].
+///
+/// # Panics
+/// If a program already runs in this process.
+pub fn run(name: String, mut catalog: Catalog, arguments: Vec<OsString>) -> ExitCode {
+    let commands = COMMANDS.get_or_init(|| all_commands(std::mem::take(&mut catalog.commands)));
+    assert!(CATALOG.set(catalog).is_ok(), "a process runs one program");
+    naming::set_program_name(name);
+    processes::die_with_parent();
+    let result = match definition(commands).try_get_matches_from(arguments) {
+        Ok(matches) => dispatch(commands, &matches),
+        Err(message) => Ok(help::explain_usage(message)),
+    };
+    #[cfg(feature = "opentelemetry")]
+    crate::logging::otlp::flush();
+    output::finish(result.unwrap_or_else(|failure: Failure| failure.report()))
+}
+
+/// Runs the command that the parsed arguments name.
+fn dispatch(commands: &[Command], matches: &ArgMatches) -> Result<ExitCode, Failure> {
+    let (name, matches) = matches.subcommand().expect("the definition requires a command");
+    let command =
+        commands.iter().find(|command| command.name() == name).expect("the definition has only these commands");
+    let mut levels = std::iter::successors(Some(matches), |level| Some(level.subcommand()?.1));
+    let is_json = levels.any(|level| matches!(level.try_get_one("json"), Ok(Some(true))));
+    command.run(matches).inspect_err(|failure| {
+        if is_json {
+            failure.say_as_json();
+        }
+    })
+}
+
+/// Returns the clap definition of the running program's command line.
+fn own_definition() -> clap::Command {
+    definition(COMMANDS.get().map_or(&[], Vec::as_slice))
+}
+
+/// Builds the clap definition of the command line for a program with these commands.
+fn definition(commands: &[Command]) -> clap::Command {
+    let catalog = catalog();
+    let version = catalog.version.as_ref().map_or_else(String::new, |version| format!("{version} "));
+    let version = format!("{version}({LIBRARY}, {})", Format::NEWEST);
+    let layouts = hovercraft_core::LAYOUTS.iter().chain(&hovercraft_runtime::storage::LAYOUTS);
+    let layouts: Vec<String> = layouts.map(|(name, number)| format!("{name} {number}")).collect();
+    let mut command = clap::Command::new(program_name())
+        // clap wants a text that lives as long as the process.
+        .long_version(&*format!("{version}\nlayouts: {}", layouts.join(", ")).leak())
+        .version(&*version.leak())
+        .subcommand_required(true)
+        .arg_required_else_help(true)
+        .subcommands(commands.iter().map(Command::definition));
+    if let Some(about) = &catalog.about {
+        command = command.about(about.lines().next().unwrap_or_default().to_owned()).long_about(about.to_owned());
+    }
+    help::with_sections(naming::own_help(command.after_help(help::examples())), commands)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_command_line_definition_is_valid() {
+        definition(&all_commands(Vec::new())).debug_assert();
+    }
+
+    #[test]
+    fn the_help_lists_the_commands_in_the_order_of_use() {
+        /// Does nothing.
+        #[derive(clap::Args)]
+        struct Nothing {}
+
+        let own = |name| Command::new(name, |_: Nothing| Ok(ExitCode::SUCCESS));
+        let mut additional = vec![own("kv"), own("new").in_section(Section::Develop)];
+        additional.extend(["lock", "http", "top", "sim", "bench"].map(own));
+        let help = definition(&all_commands(additional)).render_help().to_string();
+
+        let list = help.lines().skip_while(|line| *line != "Try:").take_while(|line| *line != "Options:");
+        let names: Vec<&str> = list.filter_map(|line| line.split_whitespace().next()).collect();
+        // `demo` is hidden, because this program has no service.
+        let expected = "Try: up kv lock call Develop: new sim bench record Run: node aggregator gateway router http \
+                        Operate: status top doctor cluster key Other: completions manual help";
+        assert_eq!(names.join(" "), expected, "{help}");
+    }
+
+    #[test]
+    fn cluster_points_to_status() {
+        for name in ["status", "members"] {
+            let parsed = definition(&all_commands(Vec::new())).try_get_matches_from(["hovercraft", "cluster", name]);
+            let message = help::with_tip(parsed.expect_err(name)).to_string();
+            assert!(message.contains("`hovercraft status`"), "{message}");
+        }
+    }
+
+    #[test]
+    fn a_command_that_was_left_out_names_its_feature() {
+        let commands = all_commands(Vec::new());
+        let help = definition(&commands).render_help().to_string();
+        for arguments in [&["top"][..], &["http", "--help"], &["sim", "run", "--seed", "7"], &["bench", "-x"]] {
+            let name = arguments[0];
+            let matches = definition(&commands).try_get_matches_from([&["book"], arguments].concat()).expect(name);
+            let failure = dispatch(&commands, &matches).expect_err(name);
+            assert!(format!("{failure:?}").contains(&format!("the feature `{name}`")), "{failure:?}");
+            assert!(!help.contains(&format!("\n  {name} ")), "{help}");
+        }
+    }
+}
