@@ -3,7 +3,7 @@
 //!
 //! `cargo run --release --example counter`
 //!
-//! The library needs two things from you: a [`hovercraft::Service`] (`apps/cli/src/counter.rs`, 20
+//! The library needs two things from you: a [`hovercraft::Service`] (`apps/bundled/src/counter.rs`, 20
 //! lines) and a configuration that all nodes and clients share. The rest is the choice of this
 //! example: nodes that are threads of one process, ports that are free now, and a temporary
 //! directory for the key of the cluster.

@@ -10,10 +10,10 @@ use hovercraft_runtime::trusted;
 /// The files of a new project, as (path, contents). The templates form a project named `book`,
 /// which the system tests build and use.
 const FILES: [(&str, &str); 5] = [
-    ("Cargo.toml", include_str!("../../../template/manifest.toml")),
-    ("README.md", include_str!("../../../template/README.md")),
-    ("src/main.rs", include_str!("../../../template/main.rs")),
-    ("versions/1.txt", include_str!("../../../template/versions/1.txt")),
+    ("Cargo.toml", include_str!("../../template/manifest.toml")),
+    ("README.md", include_str!("../../template/README.md")),
+    ("src/main.rs", include_str!("../../template/main.rs")),
+    ("versions/1.txt", include_str!("../../template/versions/1.txt")),
     (".gitignore", "/target\n"),
 ];
 
