@@ -3,19 +3,48 @@
 //!
 //! `cargo run --release --example counter`
 //!
-//! The library needs two things from you: a [`hovercraft::Service`] (`apps/bundled/src/counter.rs`, 20
-//! lines) and a configuration that all nodes and clients share. The rest is the choice of this
-//! example: nodes that are threads of one process, ports that are free now, and a temporary
-//! directory for the key of the cluster.
+//! The library needs two things from you: a [`Service`], and a configuration that all nodes and
+//! clients share. The rest is the choice of this example: nodes that are threads of one process,
+//! ports that are free now, and a temporary directory for the key of the cluster.
 
 use std::error::Error;
 use std::time::Duration;
 
-use hovercraft::NodeId;
 use hovercraft::client::{Client, Outcome};
 use hovercraft::config::{ClusterConfig, FanOut, LocalPorts};
-use hovercraft_cli::counter::{Counter, Request};
+use hovercraft::{Class, Context, NodeId, QueryContext, Service};
 use hovercraft_runtime::client::status;
+use serde::{Deserialize, Serialize};
+
+#[derive(Default, Serialize, Deserialize)]
+struct Counter(u64);
+
+#[derive(Serialize, Deserialize)]
+enum Request {
+    Get,
+    Add(u64),
+}
+
+impl Service for Counter {
+    type Request = Request;
+    type Reply = u64;
+    type Event = ();
+
+    fn classify(request: &Request) -> Class {
+        if matches!(request, Request::Get) { Class::Read } else { Class::Write }
+    }
+
+    fn apply(&mut self, request: Request, _: &mut Context<'_>) -> u64 {
+        if let Request::Add(amount) = request {
+            self.0 = self.0.saturating_add(amount);
+        }
+        self.0
+    }
+
+    fn query(&self, _: Request, _: &QueryContext) -> u64 {
+        self.0
+    }
+}
 
 fn main() -> Result<(), Box<dyn Error>> {
     let mut config = ClusterConfig::local(3, &LocalPorts::free(3)?);

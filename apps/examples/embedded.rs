@@ -12,7 +12,7 @@ use std::time::Duration;
 use hovercraft::config::{ClusterConfig, FanOut, LocalPorts};
 use hovercraft::node::{Role, RunningNode};
 use hovercraft::{NodeId, start};
-use hovercraft_cli::counter::Counter;
+use hovercraft_kv::Kv;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -24,7 +24,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         config.fan_out = FanOut::Unicast;
     }
     let nodes: Vec<RunningNode> =
-        (1..=3).map(|id| start(&config, NodeId(id), "counter", Counter::default())).collect::<Result<_, _>>()?;
+        (1..=3).map(|id| start(&config, NodeId(id), "kv", Kv::default())).collect::<Result<_, _>>()?;
     hovercraft::init(&config, Duration::from_secs(10))?;
 
     let result = tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(serve(nodes));

@@ -1,7 +1,7 @@
 //! Measures operation latency while every node of a durable cluster writes a snapshot of the
 //! key-value store.
 //!
-//! `cargo bench -p hovercraft-cli --bench snapshot` uses 1 GB of data; append `-- 200` for 200 MB.
+//! `cargo bench -p hovercraft-bundled --bench snapshot` uses 1 GB of data; append `-- 200` for 200 MB.
 //!
 //! The three nodes run in this process, so they share its processors and its disk. The results that
 //! count are the ratio of the latencies during and before the snapshots, and the number of
@@ -18,9 +18,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use hdrhistogram::Histogram;
 use hovercraft::NodeId;
-use hovercraft_cli::kv::{Kv, Request};
 use hovercraft_core::admin::AdminCommand;
 use hovercraft_core::node::StatusReport;
+use hovercraft_kv::{Kv, Request};
 use hovercraft_runtime::client::{Kind, Operator, Outcome, PipelinedClient};
 use hovercraft_runtime::config::{ClusterConfig, Durability, FanOut, LocalPorts};
 use rand::rngs::SmallRng;

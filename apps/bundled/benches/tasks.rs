@@ -1,7 +1,7 @@
 //! Measures writes from many tasks that share one `AsyncClient`, to the key-value store and to a typed
 //! service with a table.
 //!
-//! `cargo bench -p hovercraft-cli --bench tasks` uses 1000 tasks; append `-- 100` for 100.
+//! `cargo bench -p hovercraft-bundled --bench tasks` uses 1000 tasks; append `-- 100` for 100.
 //!
 //! The three nodes run in this process, with keys. Rounds with and without bundles alternate, and
 //! the medians count.

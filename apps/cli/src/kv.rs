@@ -11,9 +11,8 @@ use hovercraft::client::{Event, Kind, LastError};
 use hovercraft::command::{ClientArgs, Connection, Failure, from_hex, read_stdin, say, tell, to_hex};
 use hovercraft_commands::command::{EXIT_FAILED, has_stdout_failed, say_value, set_quota};
 use hovercraft_core::applier::MESSAGE_BYTES_MAX;
+use hovercraft_kv::{Change, CodecError, Request, Response};
 use serde_json::{Value, json};
-
-use crate::kv::{Change, CodecError, Request, Response};
 
 /// Read, write and watch keys of a key-value cluster: get, set, del, cas, incr, scan, watch, quota.
 ///
@@ -153,7 +152,7 @@ pub(crate) fn run(args: Args) -> Result<ExitCode, Failure> {
     let format = OutputFormat { hex, json };
     let is_watch = matches!(request, Request::Watch { .. });
     let connection = client.connect_with(|options| {
-        options.service = Some(super::KV.to_owned());
+        options.service = Some(hovercraft_bundled::KV.to_owned());
         options.session_expiry = is_watch.then_some(WATCH_EXPIRY);
     })?;
     let mut store = Store { connection, format };

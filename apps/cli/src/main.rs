@@ -3,5 +3,5 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    hovercraft_cli::cli::main()
+    hovercraft_cli::main()
 }

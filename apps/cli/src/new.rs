@@ -6,16 +6,7 @@ use std::process::ExitCode;
 
 use hovercraft::command::{Failure, say};
 use hovercraft_runtime::trusted;
-
-/// The files of a new project, as (path, contents). The templates form a project named `book`,
-/// which the system tests build and use.
-const FILES: [(&str, &str); 5] = [
-    ("Cargo.toml", include_str!("../../template/manifest.toml")),
-    ("README.md", include_str!("../../template/README.md")),
-    ("src/main.rs", include_str!("../../template/main.rs")),
-    ("versions/1.txt", include_str!("../../template/versions/1.txt")),
-    (".gitignore", "/target\n"),
-];
+use hovercraft_template::{FILES, MAIN};
 
 /// Create a project with a replicated service of your own.
 ///
@@ -91,9 +82,8 @@ fn parse_name(text: &str) -> Result<String, String> {
     if !is_valid {
         return Err("expected a lower-case letter, then lower-case letters, digits, `-` or `_`".to_owned());
     }
-    let (_, main) = FILES[2];
     let type_name = type_name(text);
-    let is_taken = main.split(|c: char| !c.is_ascii_alphanumeric()).any(|word| word == type_name && word != "Book");
+    let is_taken = MAIN.split(|c: char| !c.is_ascii_alphanumeric()).any(|word| word == type_name && word != "Book");
     if is_taken || RESERVED.contains(&text.replace('_', "-").as_str()) {
         return Err("the project uses this name for something else; choose one such as my-service".to_owned());
     }

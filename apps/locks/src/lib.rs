@@ -18,6 +18,8 @@
 //!   taken until their leases end, because the client may still rely on them. Only a client that
 //!   closes its session gives them back at once.
 
+#![forbid(unsafe_code)]
+
 mod claim;
 #[cfg(test)]
 mod simulated;
@@ -259,6 +261,22 @@ impl Service for Locks {
 }
 
 impl Locks {
+    /// Checks the invariant of the state, for simulations: each claim is in the queue of its lock
+    /// and in the index by client, and only the first claim of a queue can be delayed.
+    pub fn is_consistent(&self) -> bool {
+        let is_indexed = |(token, claim): (&u64, &Entry)| {
+            self.queues.get(&claim.name).is_some_and(|queue| queue.contains(token))
+                && self.clients.get(&(claim.client, claim.name.clone())) == Some(token)
+        };
+        let queued: usize = self.queues.values().map(BTreeSet::len).sum();
+
+        self.claims.iter().all(is_indexed)
+            && queued == self.claims.len()
+            && self.clients.len() == self.claims.len()
+            && self.queues.values().all(|queue| !queue.is_empty())
+            && self.delayed.iter().all(|token| self.claims.contains_key(token) && self.is_first(*token))
+    }
+
     fn claim(
         &mut self,
         name: String,

@@ -7,13 +7,12 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use crate::measure::chart::{self, Labels};
-use crate::measure::load::Pace;
-use crate::measure::machine::Machine;
-use crate::measure::verdict::Demands;
 use hovercraft_commands::output::{EXIT_FAILED, Failure, Table, counted, say, tell};
 use hovercraft_commands::processes::Events;
 use hovercraft_commands::up::{DurabilityArg, ModeArg};
+use hovercraft_measure::load::Pace;
+use hovercraft_measure::machine::Machine;
+use hovercraft_measure::verdict::Demands;
 use r2p2_udp::Provider;
 use serde_json::{Value, json};
 
@@ -24,6 +23,7 @@ use super::progress;
 use super::spread::Spread;
 use super::system::{GroupArgs, System};
 use super::trial::{Bench, Trial};
+use crate::chart::{self, Labels};
 
 /// Compare modes and cluster sizes under the same load: throughput, latency, cost per operation.
 ///

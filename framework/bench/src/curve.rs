@@ -4,13 +4,12 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use crate::measure::chart::{self, Labels, Line};
-use crate::measure::knee::{Finding, Search};
-use crate::measure::load::Pace;
-use crate::measure::machine::Machine;
-use crate::measure::verdict::Demands;
 use hovercraft_commands::output::{EXIT_FAILED, Failure, Table, grouped, say, tell};
 use hovercraft_commands::processes::Events;
+use hovercraft_measure::knee::{Finding, Search};
+use hovercraft_measure::load::Pace;
+use hovercraft_measure::machine::Machine;
+use hovercraft_measure::verdict::Demands;
 use serde_json::json;
 
 use super::load::LoadArgs;
@@ -18,6 +17,7 @@ use super::placement::PlacementArgs;
 use super::progress;
 use super::system::{GroupArgs, System};
 use super::trial::{Bench, Trial, UNCERTAIN, class_table, marked};
+use crate::chart::{self, Labels, Line};
 
 /// The search ends when the remaining interval is smaller than this share of the rate.
 const PRECISION: f64 = 0.05;

@@ -1,17 +1,18 @@
-//! `hovercraft bench`: measures latency, throughput and the cost of an operation. Module
-//! [`measure`] decides whether a result is statistically valid; the other modules are the commands
-//! around it.
+//! `hovercraft bench`: measures latency, throughput and the cost of an operation.
 //!
-//! The crate `hovercraft-lab` builds further subcommands and options from these modules.
+//! This crate has the commands, their reports and their charts. The `release` profile does not
+//! optimise it, so code that runs for each request belongs in [`hovercraft_measure`].
+//!
+//! The project's unpublished `lab` binary builds further subcommands and options from these modules.
 
 #![forbid(unsafe_code)]
 
 pub mod cgroups;
+pub mod chart;
 pub mod compare;
 pub mod curve;
 pub mod failover;
 pub mod load;
-pub mod measure;
 pub mod placement;
 pub mod progress;
 pub mod run;
@@ -25,13 +26,13 @@ use std::path::Path;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use crate::measure::chart::ChartError;
-use crate::measure::machine::Machine;
 use clap::Subcommand;
 use hovercraft_commands::output::{Failure, tell};
+use hovercraft_measure::machine::Machine;
 use hovercraft_runtime::trusted;
 use serde_json::{Value, json};
 
+use self::chart::ChartError;
 use self::workload::{WorkloadOptions, Workloads, workloads};
 
 /// Measure latency, throughput and the cost per operation.

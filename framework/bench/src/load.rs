@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
-use crate::measure::arrivals::Process;
-use crate::measure::generator::{Options, Target};
-use crate::measure::load::Pace;
 use hovercraft_commands::any_app::AnyApp;
 use hovercraft_commands::catalog::missing_requests;
 use hovercraft_commands::output::{Failure, counted};
 use hovercraft_commands::processes::NodeCommand;
+use hovercraft_measure::arrivals::Process;
+use hovercraft_measure::generator::{Options, Target};
+use hovercraft_measure::load::Pace;
 use hovercraft_runtime::client::ClientOptions;
 use serde_json::{Value, json};
 

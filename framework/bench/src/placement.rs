@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
-use crate::measure::generator::Options;
 use hovercraft_commands::output::Failure;
 use hovercraft_commands::up::FanOutArg;
+use hovercraft_measure::generator::Options;
 use hovercraft_platform::{has_linux, thread};
 
 /// Exclusive upper bound on core numbers, which is the most that the system can address.

@@ -3,9 +3,9 @@
 use std::io::{self, IsTerminal};
 use std::sync::{Arc, Mutex, PoisonError};
 
-use crate::measure::generator::Observer;
 use hovercraft_commands::output::{grouped, tell_progress, terminal_width};
 use hovercraft_commands::processes::Events;
+use hovercraft_measure::generator::Observer;
 
 /// Resolution of a bar.
 const STEPS: u64 = 1000;

@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use crate::measure::machine::Machine;
-use crate::measure::verdict::Demands;
 use hovercraft_commands::output::{EXIT_FAILED, Failure, Table, grouped, say};
 use hovercraft_commands::processes::Events;
+use hovercraft_measure::machine::Machine;
+use hovercraft_measure::verdict::Demands;
 use r2p2::Address;
 use serde_json::json;
 

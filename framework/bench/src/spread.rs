@@ -1,6 +1,6 @@
 //! The summary of a figure over several rounds.
 
-use crate::measure::statistics::median;
+use hovercraft_measure::statistics::median;
 use serde::Serialize;
 
 /// Median and range over the rounds.

@@ -5,7 +5,6 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-use crate::measure::generator::Target;
 use hovercraft_commands::health::Activity;
 use hovercraft_commands::local::{self, LocalCluster, PortBlock};
 use hovercraft_commands::output::{Failure, tell};
@@ -15,6 +14,7 @@ use hovercraft_commands::up::{DurabilityArg, FanOutArg, ModeArg};
 use hovercraft_core::NodeId;
 use hovercraft_core::node::StatusReport;
 use hovercraft_core::requests::repliers::ReplierChoice;
+use hovercraft_measure::generator::Target;
 use hovercraft_platform::process;
 use hovercraft_runtime::client::ClientOptions;
 use hovercraft_runtime::config::{ClusterConfig, Durability, FanOut};

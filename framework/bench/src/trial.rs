@@ -4,13 +4,13 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::measure::generator::{self, GeneratorError, Options, Report};
-use crate::measure::latencies::Summary;
-use crate::measure::load::Pace;
-use crate::measure::statistics::median;
-use crate::measure::verdict::{self, Demands, Verdict};
 use hovercraft_commands::output::{Failure, Table, grouped};
 use hovercraft_commands::processes::Events;
+use hovercraft_measure::generator::{self, GeneratorError, Options, Report};
+use hovercraft_measure::latencies::Summary;
+use hovercraft_measure::load::Pace;
+use hovercraft_measure::statistics::median;
+use hovercraft_measure::verdict::{self, Demands, Verdict};
 use serde::Serialize;
 
 use super::load::LoadArgs;

@@ -2,16 +2,15 @@
 
 use std::sync::OnceLock;
 
-use crate::measure::service_time::ServiceTime;
 use clap::builder::{PossibleValue, PossibleValuesParser};
 use hovercraft_commands::any_app::{AnyApp, Draw};
 use hovercraft_commands::catalog::catalog;
 use hovercraft_core::service::BoxError;
-use rand::rngs::SmallRng;
-use rand::{Rng, SeedableRng};
+use hovercraft_measure::random_requests::RandomRequests;
+use hovercraft_measure::service_time::ServiceTime;
 
 #[doc(no_inline)]
-pub use crate::measure::generator::{Ended, Request, Requests};
+pub use hovercraft_measure::generator::{Ended, Request, Requests};
 
 /// A workload for `bench`: a generator of requests for one service.
 pub trait Workload: Send + Sync {
@@ -193,22 +192,7 @@ impl Workload for Drawn {
     }
 
     fn requests(&self, _: &WorkloadOptions, part: Part) -> Box<dyn Requests> {
-        let rng = SmallRng::seed_from_u64(part.own_seed());
-        Box::new(Stream { draw: self.0.clone(), rng, clients: part.clients })
-    }
-}
-
-struct Stream {
-    draw: Draw,
-    rng: SmallRng,
-    clients: u64,
-}
-
-impl Requests for Stream {
-    fn draw(&mut self) -> Request {
-        let client = self.rng.random_range(0..self.clients.max(1));
-        let (kind, body) = (self.draw)(&mut self.rng, client);
-        Request { kind, body, then: None }
+        Box::new(RandomRequests::new(self.0.clone(), part.own_seed(), part.clients))
     }
 }
 

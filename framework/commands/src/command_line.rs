@@ -139,13 +139,17 @@ fn definition(commands: &[Command]) -> clap::Command {
     let version = format!("{version}({LIBRARY}, {})", Format::NEWEST);
     let layouts = hovercraft_core::LAYOUTS.iter().chain(&hovercraft_runtime::storage::LAYOUTS);
     let layouts: Vec<String> = layouts.map(|(name, number)| format!("{name} {number}")).collect();
-    let mut command = clap::Command::new(program_name())
+    let mut command = clap::Command::new(naming::short_name())
         // clap wants a text that lives as long as the process.
         .long_version(&*format!("{version}\nlayouts: {}", layouts.join(", ")).leak())
         .version(&*version.leak())
         .subcommand_required(true)
         .arg_required_else_help(true)
         .subcommands(commands.iter().map(Command::definition));
+    // By default the usage starts with the name of the executable file.
+    if program_name() != naming::short_name() {
+        command = command.bin_name(program_name());
+    }
     if let Some(about) = &catalog.about {
         command = command.about(about.lines().next().unwrap_or_default().to_owned()).long_about(about.to_owned());
     }

@@ -15,7 +15,7 @@ use hovercraft_runtime::node;
 use r2p2::Address;
 use r2p2_udp::Clock;
 
-use crate::naming::program_name;
+use crate::naming::short_name;
 use crate::output::{Failure, tell};
 use crate::place::{self, ClusterFiles};
 use crate::processes::{self, Event, Events, NodeCommand, Process, Role};
@@ -331,7 +331,7 @@ pub(crate) fn majority_note(alive: usize, nodes: usize) -> String {
 /// Returns the default directory for the report of a demo. It is new for each process, and is not
 /// removed at the end.
 pub(crate) fn report_directory() -> PathBuf {
-    std::env::temp_dir().join(format!("{}-demo-{}", program_name(), std::process::id()))
+    std::env::temp_dir().join(format!("{}-demo-{}", short_name(), std::process::id()))
 }
 
 #[cfg(test)]

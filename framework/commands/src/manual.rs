@@ -8,7 +8,7 @@ use clap_complete::aot::{Shell, generate};
 use hovercraft_runtime::trusted;
 
 use crate::command_line::own_definition;
-use crate::naming::program_name;
+use crate::naming::short_name;
 use crate::output::{Failure, say, say_bytes};
 
 /// Print the script with which a shell completes the commands and options of this program.
@@ -32,7 +32,7 @@ pub(crate) struct Pages {
 pub(crate) fn completions(Completions { shell }: Completions) -> Result<ExitCode, Failure> {
     // The generator panics if it cannot write, so it gets a buffer.
     let mut script = Vec::new();
-    generate(shell, &mut own_definition(), program_name(), &mut script);
+    generate(shell, &mut own_definition(), short_name(), &mut script);
     say_bytes(&script);
     Ok(ExitCode::SUCCESS)
 }
@@ -42,14 +42,14 @@ pub(crate) fn pages(Pages { directory }: Pages) -> Result<ExitCode, Failure> {
     program.build();
     let written = trusted::create_directory(&directory).and_then(|()| write(&program, &directory));
     written.map_err(|error| Failure::new(format!("cannot write to {}: {error}", directory.display())))?;
-    say(format_args!("wrote the pages to {}; begin with {}.1", directory.display(), program_name()));
+    say(format_args!("wrote the pages to {}; begin with {}.1", directory.display(), short_name()));
     Ok(ExitCode::SUCCESS)
 }
 
 /// Writes the pages of a command and of its visible subcommands.
 fn write(command: &clap::Command, directory: &Path) -> io::Result<()> {
     // Long names fill the header and the footer, so nothing else has room there.
-    let man = clap_mangen::Man::new(command.clone()).source(program_name()).manual(" ").date(" ");
+    let man = clap_mangen::Man::new(command.clone()).source(short_name()).manual(" ").date(" ");
     let mut page = Vec::new();
     man.render(&mut page)?;
     fs::write(directory.join(man.get_filename()), with_usual_sections(&String::from_utf8_lossy(&page)))?;

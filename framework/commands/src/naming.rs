@@ -9,7 +9,7 @@ use std::sync::OnceLock;
 
 /// Names of the subcommands other than `up`, to recognise them in texts. The list includes those
 /// that only the `hovercraft` program has.
-const COMMANDS: [&str; 20] = [
+const COMMANDS: [&str; 21] = [
     "aggregator",
     "bench",
     "call",
@@ -26,6 +26,7 @@ const COMMANDS: [&str; 20] = [
     "new",
     "node",
     "record",
+    "redis",
     "router",
     "sim",
     "status",
@@ -39,9 +40,15 @@ pub(crate) fn set_program_name(name: String) {
     _ = PROGRAM_NAME.set(name);
 }
 
-/// Name of the executable file.
+/// What a user types to run this program: the name of its executable file, or several words such as
+/// `cargo lab`.
 pub fn program_name() -> &'static str {
     PROGRAM_NAME.get().map_or("hovercraft", String::as_str)
+}
+
+/// The last word of the [`program_name`], for the names of files and processes.
+pub(crate) fn short_name() -> &'static str {
+    program_name().rsplit(' ').next().unwrap_or_default()
 }
 
 /// Replaces `hovercraft` by this program's name in the commands that `text` quotes.

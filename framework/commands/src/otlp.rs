@@ -21,7 +21,7 @@ use tracing::span::{Attributes, Id, Record};
 use tracing_subscriber::layer::{Context, Layer};
 use tracing_subscriber::registry::LookupSpan;
 
-use crate::naming::program_name;
+use crate::naming::short_name;
 
 /// Maximum number of spans that wait for the collector. Further ones are dropped and counted.
 const QUEUE_MAX: usize = 4096;
@@ -100,7 +100,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Exporter {
 }
 
 fn export(runtime: &Runtime, uri: &Uri, items: &Receiver<Item>) {
-    let service = env::var("OTEL_SERVICE_NAME").unwrap_or_else(|_| program_name().to_owned());
+    let service = env::var("OTEL_SERVICE_NAME").unwrap_or_else(|_| short_name().to_owned());
     let resource = json!({ "attributes": [attribute("service.name", &service.into())] });
     let mut reported = 0;
     while let Ok(first) = items.recv() {

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use hovercraft_runtime::trusted::{self, own_uid};
 
-use crate::naming::program_name;
+use crate::naming::short_name;
 use crate::output::Failure;
 use crate::processes::Role;
 
@@ -61,7 +61,7 @@ impl ClusterFiles {
         // A benchmark may run several clusters at the same time.
         static CREATED: AtomicU32 = AtomicU32::new(0);
 
-        let prefix = format!("{}-{}-", program_name(), own_uid());
+        let prefix = format!("{}-{}-", short_name(), own_uid());
         remove_orphans(&prefix);
         let number = CREATED.fetch_add(1, Ordering::Relaxed);
         Self::take(&std::env::temp_dir().join(format!("{prefix}{}.{number}", std::process::id())))
@@ -119,7 +119,7 @@ fn remove_orphans(prefix: &str) {
 /// Default directory of the local cluster that the `up` command starts. Commands such as `kv`,
 /// `status` and `cluster` look for the configuration there.
 pub(crate) fn default_directory() -> PathBuf {
-    std::env::temp_dir().join(format!("{}-{}", program_name(), own_uid()))
+    std::env::temp_dir().join(format!("{}-{}", short_name(), own_uid()))
 }
 
 /// The given configuration, or that of the cluster in the default directory.

@@ -16,7 +16,7 @@ use r2p2_udp::Clock;
 use signal_hook::consts::{SIGCHLD, SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
-use crate::naming::program_name;
+use crate::naming::short_name;
 use crate::output::{Failure, tell};
 use crate::signals::is_ignored;
 
@@ -232,7 +232,7 @@ impl Drop for Process {
 /// Returns a command that runs this very program.
 pub(crate) fn this_program() -> Command {
     let mut command = child::this_program();
-    command.arg0(program_name()).env(PARENT, std::process::id().to_string());
+    command.arg0(short_name()).env(PARENT, std::process::id().to_string());
     command
 }
 

@@ -120,8 +120,8 @@ impl Program {
         self
     }
 
-    /// Replaces the function that creates the command `bench`. The `hovercraft` binary uses this to
-    /// offer additional benchmarks.
+    /// Replaces the function that creates the command `bench`. The project's `lab` binary uses this
+    /// to offer additional benchmarks.
     #[cfg(feature = "bench")]
     #[doc(hidden)]
     #[must_use]

@@ -26,6 +26,4 @@
 //! ```
 
 #[doc(inline)]
-pub use hovercraft_bench::measure::generator::{Ended, Request, Requests};
-#[doc(inline)]
-pub use hovercraft_bench::workload::{Part, Workload, WorkloadOptions};
+pub use hovercraft_bench::workload::{Ended, Part, Request, Requests, Workload, WorkloadOptions};

@@ -78,7 +78,7 @@ impl Arrivals {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::measure::statistics::anderson_darling;
+    use crate::statistics::anderson_darling;
 
     #[test]
     fn parts_with_fixed_gaps_interleave() {

@@ -23,9 +23,9 @@ use r2p2::Instant;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use crate::measure::arrivals::{Arrivals, Process};
-use crate::measure::latencies::{Latencies, Run};
-use crate::measure::samples::{Sample, Samples};
+use crate::arrivals::{Arrivals, Process};
+use crate::latencies::{Latencies, Run};
+use crate::samples::{Sample, Samples};
 
 /// How operations are paced: by a schedule, or by the completion of earlier operations.
 #[derive(Clone, Copy, PartialEq, Debug, serde::Serialize)]

@@ -3,7 +3,7 @@
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
-use super::popularity::{Keys, Popularity, THETA_DEFAULT};
+use crate::popularity::{Keys, Popularity, THETA_DEFAULT};
 
 /// Shares of the kinds of operations on records.
 #[derive(Clone, Copy, PartialEq, Debug, Default, serde::Serialize)]

@@ -6,10 +6,11 @@ use std::net::TcpStream;
 use std::os::fd::AsRawFd;
 use std::time::Duration;
 
-use hovercraft_bench::measure::generator::{GeneratorError, Observer};
-use hovercraft_bench::measure::latencies::Latencies;
 use r2p2::{Address, Instant};
 use r2p2_udp::Clock;
+
+use crate::generator::{GeneratorError, Observer};
+use crate::latencies::Latencies;
 
 /// Maximum length of a reply in bytes. A longer one means that the server speaks another protocol.
 const REPLY_MAX: usize = 1 << 20;

@@ -19,10 +19,10 @@
 
 use serde::Serialize;
 
-use crate::measure::arrivals::Process;
-use crate::measure::load::{Pace, Part};
-use crate::measure::samples::{Sample, Samples};
-use crate::measure::statistics::{anderson_darling, dickey_fuller, interval, median, spearman};
+use crate::arrivals::Process;
+use crate::load::{Pace, Part};
+use crate::samples::{Sample, Samples};
+use crate::statistics::{anderson_darling, dickey_fuller, interval, median, spearman};
 
 /// Number of gaps between requests whose distribution is tested. With very many gaps, the test
 /// would fail because of the clock's granularity.
@@ -345,7 +345,7 @@ mod tests {
     use r2p2::Instant;
 
     use super::*;
-    use crate::measure::statistics::known;
+    use crate::statistics::known;
 
     const RATE: f64 = 10_000.0;
     const SECONDS: f64 = 2.0;

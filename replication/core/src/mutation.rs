@@ -5,7 +5,7 @@
 //!
 //! A mutation switches one condition of the real code, where `mutated!(Name)` asks whether it is
 //! active. It proves that one checker can fail. Each thread has its own active mutation, so simulations in several threads
-//! do not affect each other. `hovercraft sim mutants` runs the swarm with each of them.
+//! do not affect each other. `cargo lab-mutations sim mutants` runs the swarm with each.
 
 use std::cell::Cell;
 use std::fmt;

@@ -1,14 +1,23 @@
 //! Long and short operations on a node with 8 cores, in virtual time, beside queueing theory.
 //!
+//! ```text
+//! cargo bench -p hovercraft-lab --features cli --bench workers
+//! ```
+//!
 //! It first measures the costs of dispatch and hand-over on this machine, and the model charges
 //! them. The argument `recorded` selects those of docs/reference/performance/models.md instead. An
 //! argument that ends in `.svg` is the path of a chart.
 
+#![expect(
+    clippy::disallowed_methods,
+    reason = "the program reads its arguments, times real threads and writes a chart"
+)]
+
 use std::time::Duration;
 
-use hovercraft::Class;
-use hovercraft_bench::measure::chart::{self, Labels, Line};
-use hovercraft_bench::measure::statistics::median;
+use hovercraft_bench::chart::{self, Labels, Line};
+use hovercraft_core::Class;
+use hovercraft_measure::statistics::median;
 use hovercraft_platform::thread::own_time;
 use hovercraft_runtime::node::handoff::JobQueue;
 use lab::workers::{Costs, Load, Model, Operation};

@@ -1,26 +1,21 @@
 //! Tools that only this project uses: its swarm (randomized simulation runs), the harness for its
-//! scripted scenarios, and the benchmarks that produce its published figures. The program
-//! `hovercraft` and the tests link them, but users' programs do not.
+//! scripted scenarios, and the benchmarks that produce its published figures. No published crate
+//! depends on them. `cargo lab` runs the swarm and the benchmarks.
 //!
-//! The modules of the feature `sim` are as deterministic as the simulator.
+//! All modules except those of the `cli` feature are as deterministic as the simulator.
 
 #![deny(unsafe_code)]
 
-#[cfg(feature = "bench")]
+#[cfg(feature = "cli")]
 #[allow(clippy::disallowed_methods, clippy::disallowed_types, reason = "benchmarks run real processes")]
-pub mod bench;
-#[cfg(feature = "sim")]
+mod bench;
 pub mod blobs;
-#[cfg(feature = "sim")]
+#[cfg(feature = "cli")]
+pub mod cli;
 pub mod fuzz;
-#[cfg(feature = "sim")]
 pub mod overload;
-#[cfg(feature = "sim")]
 pub mod scenario;
-#[cfg(feature = "sim")]
 pub mod swarm;
-#[cfg(feature = "sim")]
 pub mod workers;
 
-#[cfg(feature = "sim")]
 pub use scenario::Scenario;

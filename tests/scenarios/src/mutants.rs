@@ -2,7 +2,7 @@
 //! it.
 //!
 //! The search for each mistake begins with the seed that is recorded for it.
-//! `HOVERCRAFT_UPDATE_SEEDS=1 cargo test -p hovercraft-lab every_mutation_is_found -- --ignored` searches
+//! `HOVERCRAFT_UPDATE_SEEDS=1 cargo test -p scenarios every_mutation_is_found -- --ignored` searches
 //! without these seeds, and records new ones.
 
 use std::collections::BTreeMap;

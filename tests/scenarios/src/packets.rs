@@ -2,7 +2,7 @@
 //! compares them with the numbers derived by hand (protocol.md §8). One client sends one pair of
 //! writes after the other. A pair shares one Append, and is the least that uses the aggregator.
 //!
-//! `cargo test -p hovercraft-lab packets -- --include-ignored --nocapture` prints the table.
+//! `cargo test -p scenarios packets -- --include-ignored --nocapture` prints the table.
 
 use std::fmt::Write as _;
 use std::time::Duration;

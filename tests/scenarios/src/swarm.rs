@@ -14,7 +14,7 @@ use simulator::{Registers, Simulation};
 fn a_short_swarm_is_clean() {
     for number in 0..40 {
         let report = swarm::run(seed_of(1, number));
-        assert_eq!(report.verdict, Verdict::Clean, "hovercraft sim replay --seed {}", report.seed);
+        assert_eq!(report.verdict, Verdict::Clean, "cargo lab sim replay --seed {}", report.seed);
     }
 }
 
@@ -248,7 +248,7 @@ fn recent_seeds_are_clean() {
         18_442_246_722_972_682_996,
     ] {
         let report = registers().run(&Case::parse(&registers(), &format!("--seed {seed}")).unwrap());
-        assert_eq!(report.verdict, Verdict::Clean, "hovercraft sim replay --seed {seed}");
+        assert_eq!(report.verdict, Verdict::Clean, "cargo lab sim replay --seed {seed}");
     }
 }
 
@@ -263,7 +263,7 @@ fn kept_seeds_are_clean() {
     let older = KEPT.iter().map(|seed| format!("--seed {seed} --without bundles,{later}"));
     for case in older.chain(KEPT_WITH_BUNDLES.iter().map(|seed| format!("--seed {seed} --without {later}"))) {
         let report = registers().run(&Case::parse(&registers(), &case).unwrap());
-        assert_eq!(report.verdict, Verdict::Clean, "hovercraft sim replay {case}");
+        assert_eq!(report.verdict, Verdict::Clean, "cargo lab sim replay {case}");
     }
 }
 

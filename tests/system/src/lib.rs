@@ -66,6 +66,13 @@ pub fn run<S: AsRef<OsStr>>(args: impl IntoIterator<Item = S>) -> Finished {
     run_with_input(args, b"")
 }
 
+/// Runs the `lab` binary until it ends. It has the project's own swarm and benchmarks.
+pub fn run_lab<S: AsRef<OsStr>>(args: impl IntoIterator<Item = S>) -> Finished {
+    let mut command = Command::new(program().with_file_name("lab-under-test"));
+    command.args(args);
+    finish(command, b"")
+}
+
 /// Path of the program `book`, whose service is that of a new project.
 pub fn book() -> PathBuf {
     program().with_file_name("book")

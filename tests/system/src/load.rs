@@ -4,8 +4,8 @@
 
 use std::sync::Arc;
 
-use hovercraft_cli::kv::checked;
 use hovercraft_commands::checked::{CheckedLoad, Clients, Plan, Progress, Record};
+use hovercraft_kv::checked;
 use hovercraft_runtime::client::ClientOptions;
 use r2p2_udp::Clock;
 

@@ -1,6 +1,6 @@
-//! `hovercraft bench aging`, for long enough to do each chore once.
+//! `cargo lab bench aging`, for long enough to do each chore once.
 
-use system_tests::{Scratch, items, run};
+use system_tests::{Scratch, items, run_lab};
 
 #[test]
 #[ignore = "second tier"]
@@ -9,7 +9,7 @@ fn each_workload_survives_a_backup_a_restart_and_a_join() {
     let out = scratch.path("out");
     for workloads in ["queue,cache,history", "uniform,watchers"] {
         let options = "bench aging --minutes 0.6 --rate 100 --rows 2000 --memory-mib 0 --durability os --json";
-        let finished = run(options.split(' ').chain(["--workloads", workloads, "--out", &out]));
+        let finished = run_lab(options.split(' ').chain(["--workloads", workloads, "--out", &out]));
         let report: serde_json::Value = serde_json::from_str(&finished.stdout).expect(&finished.stderr);
 
         // The check of the CPU time depends on the machine.

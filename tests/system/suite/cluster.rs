@@ -121,7 +121,7 @@ fn keys_and_values_may_contain_any_bytes() {
 
 #[test]
 fn keys_and_values_beyond_the_limit_are_refused() {
-    use hovercraft_cli::kv::{KEY_MAX, VALUE_MAX};
+    use hovercraft_kv::{KEY_MAX, VALUE_MAX};
 
     let up = Up::start(&[]);
     up.kv_with_input(&["set", "big", "-"], &vec![b'x'; VALUE_MAX]).good();
@@ -210,7 +210,7 @@ fn a_node_that_lost_its_state_rejoins_as_a_new_incarnation() {
 fn all_nodes_send_replies_and_each_read_is_executed_once() {
     use std::time::Duration;
 
-    use hovercraft_cli::kv::{Request, Response};
+    use hovercraft_kv::{Request, Response};
     use hovercraft_runtime::client::{Kind, Outcome, PipelinedClient};
 
     const OPERATIONS: u64 = 3000;

@@ -6,11 +6,11 @@ use std::fs;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 
-use hovercraft_cli::kv::Kv;
 use hovercraft_core::applier::{Applier, ApplierConfig};
 use hovercraft_core::snapshot::SnapshotStore;
 use hovercraft_core::storage::Storage;
 use hovercraft_core::{GroupId, NodeId};
+use hovercraft_kv::Kv;
 use hovercraft_runtime::config::ClusterConfig;
 use hovercraft_runtime::keys::Keys;
 use hovercraft_runtime::node::restore;

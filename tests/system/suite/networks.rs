@@ -9,7 +9,7 @@ use std::thread;
 use ::chaos::lab::{HOSTS, Lab, namespace_command, sh};
 use ::chaos::process::Process;
 use ::chaos::setup::{Host, Network, OPERATOR};
-use hovercraft_cli::kv::Request;
+use hovercraft_kv::Request;
 use hovercraft_runtime::client::{ClientOptions, Kind, Outcome, PipelinedClient};
 use hovercraft_runtime::config::ClusterConfig;
 use hovercraft_runtime::keys::create_cluster;

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use hovercraft_cli::kv::{Request, Response};
 use hovercraft_core::{Mode, NodeId};
+use hovercraft_kv::{Request, Response};
 use hovercraft_runtime::client::{Client, Kind, Outcome, PipelinedClient};
 use hovercraft_runtime::config::FanOut;
 use system_tests::nodes::Nodes;

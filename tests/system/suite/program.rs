@@ -97,7 +97,7 @@ fn a_new_project_never_replaces_files() {
     assert!(nowhere.bad(2).contains("there is no HovercRaft"), "{nowhere:?}");
     run(["new", "shelf", "--path", &scratch.path("other"), "--from-path", &root().to_string_lossy()]).good();
     let manifest = fs::read_to_string(scratch.path("other/Cargo.toml")).expect("the file exists");
-    assert!(manifest.contains("/replication/hovercraft\" }"), "{manifest}");
+    assert!(manifest.contains("/framework/hovercraft\" }"), "{manifest}");
 }
 
 #[test]

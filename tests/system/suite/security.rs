@@ -7,11 +7,11 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_cli::kv::Request;
 use hovercraft_core::admin::{AdminCommand, Query};
 use hovercraft_core::membership::{Addresses, Membership};
 use hovercraft_core::message::{Envelope, Message, Vote};
 use hovercraft_core::{GroupId, Incarnation, MemberId, NodeId};
+use hovercraft_kv::Request;
 use hovercraft_multicast::fan_out::TTL_DEFAULT;
 use hovercraft_runtime::client::Operator;
 use hovercraft_runtime::config::{ClusterConfig, Durability, FanOut};

@@ -1,13 +1,14 @@
-//! `hovercraft sim`: a run is reproducible in every process, and its command line identifies it.
+//! `sim`: a run is reproducible in every process, and its command line identifies it. The `lab` binary
+//! simulates the project's own service, and `hovercraft` the bundled ones.
 
 use lab::swarm::registers;
 use serde_json::Value;
 use simulator::swarm::{self, Case, Overrides};
-use system_tests::{items, run};
+use system_tests::{items, run, run_lab};
 
-/// Runs the program with these arguments and returns its JSON output.
+/// Runs the `lab` binary with these arguments and returns its JSON output.
 fn json(args: &str) -> Value {
-    let finished = run(args.split_whitespace().chain(["--json"]));
+    let finished = run_lab(args.split_whitespace().chain(["--json"]));
     assert_eq!(finished.code, Some(0), "{args}: {}", finished.stderr);
     serde_json::from_str(&finished.stdout).expect("the output is one JSON object")
 }
@@ -31,10 +32,10 @@ fn the_replay_command_contains_all_overrides() {
     overrides.keep_none();
     let case = Case { seed: 7, overrides };
     let told = json(&format!("sim run {case}"));
-    assert_eq!(told["replay"], format!("hovercraft sim replay {case}"));
+    assert_eq!(told["replay"], format!("{} sim replay {case}", lab::cli::NAME));
     assert_eq!(told["trace"], format!("{:016x}", registers().run(&case).trace));
     assert_ne!(told["trace"], json("sim run --seed 7")["trace"]);
-    let wrong = run(["sim", "run", "--seed", "7", "--without", "snow"]);
+    let wrong = run_lab(["sim", "run", "--seed", "7", "--without", "snow"]);
     assert_eq!(wrong.code, Some(2));
     assert!(wrong.stderr.contains("unknown feature 'snow'"), "{}", wrong.stderr);
 }
@@ -44,7 +45,7 @@ fn a_swarm_continues_from_its_file() {
     let path = std::env::temp_dir().join(format!("hovercraft-swarm-{}.json", std::process::id()));
     let swarm = |more: &str| {
         let args = ["sim", "swarm", "--runs", "3", "--resume", path.to_str().expect("the path is text")];
-        run(args.into_iter().chain(more.split_whitespace()))
+        run_lab(args.into_iter().chain(more.split_whitespace()))
     };
     let [first, second, other] = ["--seed 3", "", "--seed 4"].map(swarm);
     std::fs::remove_file(&path).expect("the swarm has written its file");
@@ -60,4 +61,41 @@ fn a_swarm_of_one_mode_reports_its_coverage() {
     assert_eq!(told["failed"], Value::Null);
     assert!(told["messages"]["append"]["delivered"]["count"].as_u64() > Some(0));
     assert!(told["counters"]["elections_won"]["runs"].as_u64() > Some(0));
+}
+
+#[test]
+fn the_bundled_services_survive_simulated_faults() {
+    for app in ["kv", "locks", "counter"] {
+        let told = run(["sim", "swarm", "--app", app, "--runs", "4", "--seed", "1", "--json"]).json();
+        assert_eq!((&told["runs"], &told["failed"]), (&4.into(), &Value::Null), "{app}");
+        assert!(told["messages"]["request"]["delivered"]["count"].as_u64() > Some(0), "{app}");
+    }
+}
+
+#[test]
+fn the_shipped_binary_simulates_the_key_value_store_by_default() {
+    let default = run(["sim", "run", "--seed", "7", "--json"]).json();
+    assert_eq!(default["replay"], "hovercraft sim replay --seed 7");
+    assert!(default["answered"].as_u64() > Some(0), "{default}");
+
+    let named = json("sim run --seed 7 --app kv");
+    assert_eq!(named["trace"], default["trace"]);
+}
+
+#[test]
+fn a_service_without_a_simulation_is_refused() {
+    for app in ["redis", "synthetic"] {
+        let refused = run(["sim", "run", "--seed", "7", "--app", app]);
+        assert!(refused.bad(2).contains("possible values: kv, locks, counter"), "{refused:?}");
+    }
+}
+
+#[test]
+fn only_the_lab_has_the_benchmarks_of_the_project() {
+    assert!(run(["bench", "floor"]).bad(2).contains("unrecognized subcommand"));
+
+    let help = run_lab(["bench", "floor", "--help"]);
+    let command = format!("{} bench floor", lab::cli::NAME);
+    assert!(help.good().contains(&format!("Usage: {command}")), "{help:?}");
+    assert!(help.stdout.contains(&format!("\n  {command}\n")), "{help:?}");
 }

@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, UdpSocket};
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_cli::kv::{Request, Response};
+use hovercraft_kv::{Request, Response};
 use hovercraft_multicast::fan_out::TTL_DEFAULT;
 use hovercraft_runtime::config::ClusterConfig;
 use r2p2::Address;

@@ -1,21 +1,16 @@
-//! Workloads of `hovercraft bench`.
+//! Workloads of the key-value store.
 
 use std::ops::Range;
-use std::sync::OnceLock;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 use hovercraft::client::Kind;
 use hovercraft::service::BoxError;
 use hovercraft::workload::{Part, Request, Requests, Workload, WorkloadOptions};
-use hovercraft_bench::measure::service_time::ServiceTime;
-use hovercraft_platform::thread;
-use lab::bench::operations::{Mix, Operation, Operations, Ycsb};
-use lab::bench::popularity::{Popularity, THETA_DEFAULT};
-use rand::rngs::SmallRng;
-use rand::{Rng, RngCore, SeedableRng};
-
-use crate::{kv, synthetic};
+use hovercraft_kv as kv;
+use hovercraft_measure::operations::{Mix, Operation, Operations, Ycsb};
+use hovercraft_measure::popularity::{Popularity, THETA_DEFAULT};
+use rand::RngCore;
 
 /// Key of the record 0.
 const KEY: [u8; 16] = *b"user000000000000";
@@ -25,52 +20,8 @@ const TTL: Duration = Duration::from_secs(5);
 /// sort after those of the other workloads, whose records must not expire.
 const FIRST_EXPIRING: u64 = 900_000_000_000;
 
-/// Requests that define their own computing time and reply size.
-pub(super) struct SyntheticLoad;
-
-impl Workload for SyntheticLoad {
-    fn name(&self) -> &str {
-        "synthetic"
-    }
-
-    fn about(&self) -> &str {
-        "Requests that define their own computing time and reply size"
-    }
-
-    fn options(&self) -> &'static [&'static str] {
-        &["request_size", "reply_size", "service_time", "reads"]
-    }
-
-    fn prepare(&self, options: &WorkloadOptions) -> Result<(), BoxError> {
-        let least = synthetic::REQUEST_LEN;
-        if options.request_size < least {
-            return Err(format!("--request-size is too small: a synthetic request has at least {least} bytes").into());
-        }
-        // Measured now, while the machine has nothing else to do.
-        units_per_us();
-        Ok(())
-    }
-
-    fn requests(&self, options: &WorkloadOptions, part: Part) -> Box<dyn Requests> {
-        let rng = SmallRng::seed_from_u64(part.own_seed());
-        Box::new(Synthetic { rng, options: options.clone(), units_per_us: units_per_us(), class: None })
-    }
-
-    fn describe(&self, options: &WorkloadOptions) -> String {
-        let time = match options.service_time {
-            ServiceTime::Fixed { us } => format!("{us} µs"),
-            ServiceTime::Exponential { us } => format!("{us} µs (exponential)"),
-            ServiceTime::Bimodal { us, long_us, share } => {
-                format!("{us} µs, {:.1} % of them {long_us} µs", share * 100.0)
-            }
-        };
-        let (request, reply, reads) = (options.request_size, options.reply_size, options.reads * 100.0);
-        format!("synthetic, {time}, {request} B requests, {reply} B replies, {reads:.0} % reads")
-    }
-}
-
 /// Operations on the records of the key-value store.
-pub(super) struct KvLoad {
+pub(crate) struct KvLoad {
     name: &'static str,
     about: &'static str,
     mix: KvMix,
@@ -89,7 +40,7 @@ enum KvMix {
 
 impl KvLoad {
     /// All workloads of the store.
-    pub(super) fn all() -> Vec<Self> {
+    pub(crate) fn all() -> Vec<Self> {
         let zipf = Popularity::Zipf { theta: THETA_DEFAULT };
         let ycsb = |name, about, ycsb| Self { name, about, mix: KvMix::Ycsb(ycsb) };
         vec![
@@ -176,47 +127,6 @@ impl Workload for KvLoad {
         };
         format!("{}, {} records of {} B{reads}", self.name, options.records, self.value_len(options))
     }
-}
-
-/// Requests to the service [`synthetic`].
-struct Synthetic {
-    rng: SmallRng,
-    options: WorkloadOptions,
-    /// Steps of computation per microsecond; see [`units_per_us`].
-    units_per_us: f64,
-    class: Option<&'static str>,
-}
-
-impl Requests for Synthetic {
-    fn draw(&mut self) -> Request {
-        let write = self.rng.random::<f64>() >= self.options.reads;
-        let us = self.options.service_time.draw(&mut self.rng);
-        self.class = self.options.service_time.class_of(us);
-        let (spin, partition) = ((us * self.units_per_us) as u32, self.rng.random_range(0..64));
-        let request = synthetic::Request { write, partition, spin, reply_len: self.options.reply_size };
-        let kind = if write { Kind::Write } else { Kind::Read };
-        Request { kind, body: request.encode(self.options.request_size), then: None }
-    }
-
-    fn class(&self) -> Option<&'static str> {
-        self.class
-    }
-}
-
-/// Number of steps of [`synthetic::spin`] that this machine executes per microsecond. The fastest
-/// of several attempts counts, because other processes may interrupt the slower ones.
-fn units_per_us() -> f64 {
-    const UNITS: u32 = 500_000;
-    static MEASURED: OnceLock<f64> = OnceLock::new();
-    let time = || {
-        let before = thread::own_time();
-        std::hint::black_box(synthetic::spin(UNITS));
-        (thread::own_time() - before).as_secs_f64() * 1e6
-    };
-    *MEASURED.get_or_init(|| {
-        let fastest = (0..10).map(|_| time()).fold(f64::MAX, f64::min);
-        f64::from(UNITS) / fastest.max(1.0)
-    })
 }
 
 /// Requests to the service [`kv`].

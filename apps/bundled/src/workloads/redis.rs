@@ -2,9 +2,9 @@
 
 use std::io::Write as _;
 
-use lab::bench::operations::{Mix, Operation, Operations, Ycsb};
-use lab::bench::popularity::Popularity;
-use lab::bench::tcp::RequestProtocol;
+use hovercraft_measure::operations::{Mix, Operation, Operations, Ycsb};
+use hovercraft_measure::popularity::Popularity;
+use hovercraft_measure::tcp::RequestProtocol;
 
 const RECORDS: u64 = 10_000;
 const RECORD_LEN: usize = 1000;
@@ -15,7 +15,7 @@ const FIELDS: usize = 10;
 
 /// Lua library for the benchmark. `fill` creates the records of all workloads. `scan` replaces the
 /// Redis module that the HovercRaft paper uses.
-pub(super) const LIBRARY: &str = "#!lua name=ycsb
+pub const LIBRARY: &str = "#!lua name=ycsb
     redis.register_function('fill', function(_, args)
         local value = string.rep('x', args[2] / args[3])
         for n = 0, args[1] - 1 do
@@ -35,12 +35,14 @@ pub(super) const LIBRARY: &str = "#!lua name=ycsb
     end}";
 
 /// The Redis command that fills the database with the records of the YCSB benchmark.
-pub(super) fn fill() -> String {
+pub fn fill() -> String {
     format!("fcall fill 0 {RECORDS} {RECORD_LEN} {FIELDS}")
 }
 
+/// A workload that `--workloads` can name.
 #[derive(clap::ValueEnum, Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Workload {
+#[expect(missing_docs, reason = "the letters are those of YCSB, and a comment would appear in the help")]
+pub enum Workload {
     A,
     B,
     C,
@@ -55,7 +57,8 @@ pub(super) enum Workload {
 }
 
 impl Workload {
-    pub(super) fn ycsb(self) -> Option<Ycsb> {
+    /// The YCSB workload that defines the mix of operations, if any.
+    pub fn ycsb(self) -> Option<Ycsb> {
         Some(match self {
             Self::A => Ycsb::A,
             Self::B => Ycsb::B,
@@ -67,7 +70,8 @@ impl Workload {
         })
     }
 
-    pub(super) fn name(self) -> String {
+    /// Name in the table of results.
+    pub fn name(self) -> String {
         match self {
             Self::Range => "ZRANGE".into(),
             Self::Set => "SET".into(),
@@ -76,7 +80,8 @@ impl Workload {
     }
 }
 
-pub(super) struct Load {
+/// The commands of a workload, and the parser of their replies.
+pub struct Load {
     workload: Workload,
     operations: Operations,
     /// Whether `WAIT 1` follows each write.
@@ -84,7 +89,8 @@ pub(super) struct Load {
 }
 
 impl Load {
-    pub(super) fn new(workload: Workload, waits: bool) -> Self {
+    /// Creates the load. With `waits`, `WAIT 1` follows each write.
+    pub fn new(workload: Workload, waits: bool) -> Self {
         let ycsb = workload.ycsb();
         let mix = ycsb.map_or(Mix { update: 1.0, ..Mix::default() }, Ycsb::mix);
         let popularity = ycsb.map_or(Popularity::Uniform, Ycsb::popularity);

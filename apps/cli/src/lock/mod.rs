@@ -14,13 +14,13 @@ use hovercraft::client::{Client, ClientOptions, Event, Kind, LastError, NotExecu
 use hovercraft::command::{ClusterArgs, Failure, say, tell};
 use hovercraft::service::{decode, encode};
 use hovercraft_commands::command::{Table, is_ignored, overloaded};
+use hovercraft_locks::{Claim, LEASE_MAX, LEASE_MIN, Locks, Reply, Request, State};
 use libc::c_int;
 use r2p2_udp::{Clock, Waker};
 use signal_hook::consts::{FORBIDDEN, SIGCHLD, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGTSTP};
 use signal_hook::iterator::Signals;
 
 use self::command::RunningCommand;
-use crate::locks::{Claim, LEASE_MAX, LEASE_MIN, Locks, Reply, Request, State};
 
 /// Run a command while holding a lock of the cluster, like `flock` for many machines.
 ///
@@ -125,7 +125,7 @@ pub(crate) fn run(args: Args) -> Result<ExitCode, Failure> {
     let limit = args.wait.filter(|wait| !wait.is_zero());
     let config = limit.map_or_else(|| args.cluster.load(), |limit| args.cluster.load_within(limit))?;
     let looked_up = clock.now().since(Instant::ZERO);
-    let options = ClientOptions { service: Some(super::LOCKS.to_owned()), ..config.client_options() };
+    let options = ClientOptions { service: Some(hovercraft_bundled::LOCKS.to_owned()), ..config.client_options() };
     let (Some(name), false) = (args.name, args.list) else { return list(&options) };
     let options = ClientOptions {
         session_expiry: Some(args.lease),

@@ -9,15 +9,14 @@ use std::process::{ChildStdout, Command, Stdio};
 use std::time::Duration;
 
 use hovercraft::command::say;
-use hovercraft_bench::measure::chart::{self, Labels, Line};
-use hovercraft_bench::measure::generator::Observer;
+use hovercraft_bench::chart::{self, Labels, Line};
+use hovercraft_bundled::workloads::redis::{LIBRARY, Load, Workload, fill};
 use hovercraft_commands::processes::Process;
+use hovercraft_measure::generator::Observer;
+use hovercraft_measure::operations::Ycsb;
+use hovercraft_measure::tcp::closed_loop;
 use hovercraft_platform::process::{children, processor_time};
-use lab::bench::operations::Ycsb;
-use lab::bench::tcp::closed_loop;
 use serde_json::Value;
-
-use super::ycsb::{self, LIBRARY, Load, Workload};
 
 type Result<T> = std::result::Result<T, Box<dyn Error>>;
 
@@ -156,7 +155,7 @@ impl System {
     fn measure(&mut self, name: &str, args: &Args) -> Result<(f64, f64)> {
         let (waits, port) = (self.children.len() > 1, self.port.to_string());
         self.spawn(Command::new(program("cli")).args(["-p", &port, "function", "load", LIBRARY]), "ycsb")?;
-        self.spawn(Command::new(program("cli")).args(["-p", &port]).args(ycsb::fill().split(' ')), "filled")?;
+        self.spawn(Command::new(program("cli")).args(["-p", &port]).args(fill().split(' ')), "filled")?;
         let (address, mut scans) = (SocketAddr::from(([127, 0, 0, 1], self.port)).into(), (0.0, 0.0));
         for (at, &workload) in args.workloads.iter().enumerate() {
             let clients = if workload.ycsb() == Some(Ycsb::E) { args.scan_clients } else { args.clients };

@@ -4,8 +4,6 @@
 #[cfg(feature = "bench")]
 mod bench;
 mod moving;
-#[cfg(feature = "bench")]
-mod ycsb;
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -13,30 +11,8 @@ use std::process::ExitCode;
 
 use hovercraft::client::ClientOptions;
 use hovercraft::command::{ClusterArgs, Failure, StopSignals, say};
-use hovercraft::{App, Program};
 use hovercraft_commands::command::start_logging;
-use hovercraft_commands::health::{Finding, Severity};
-use hovercraft_redis::{FrontEnd, Options, Redis, configure, password};
-
-/// Adds the replicated Redis service and the `redis` subcommand to a command-line program.
-pub(super) fn add(program: Program) -> Program {
-    let app = App::new(super::REDIS, Redis::default)
-        .about("Your own redis-server or valkey-server, for Redis clients")
-        .configure(configure)
-        .prepare(|redis, config| Ok(redis.start(config)?))
-        .examine(sandbox)
-        .front_end("redis", |port| format!("redis-cli -p {port}"));
-    program.app(app).command("redis", run)
-}
-
-/// The parts of the Redis server's sandbox that this kernel enforces, and those that it does not.
-fn sandbox() -> Vec<Finding> {
-    let finding = |part| match part {
-        Ok(enforced) => Severity::Ok.of("sandbox", enforced),
-        Err(missing) => Severity::Warning.of("sandbox", missing),
-    };
-    hovercraft_redis::sandbox().map(finding).into()
-}
+use hovercraft_redis::{FrontEnd, Options, configure, password};
 
 /// Serve Redis clients from a cluster of the service `redis`, until Ctrl-C.
 ///
@@ -136,7 +112,7 @@ fn serve(args: Args) -> Result<(), Failure> {
     let scheme = if args.tls_cert.is_some() { "rediss" } else { "redis" };
     let options = Options {
         listen: args.listen,
-        client: ClientOptions { service: Some(super::REDIS.to_owned()), ..config.client_options() },
+        client: ClientOptions { service: Some(hovercraft_bundled::REDIS.to_owned()), ..config.client_options() },
         is_private: args.user.is_empty() && args.password.is_empty() && !args.any_user,
         users: args.user,
         passwords: args.password,

@@ -124,7 +124,7 @@ pub(super) fn export(ExportArgs { file }: &ExportArgs, cluster: &ClusterArgs) ->
             std::process::exit(EXIT_FAILED.into());
         })?;
         line.show(true, || "waiting for a snapshot".to_owned());
-        let progress = |there, all| line.show(there == all, || format!("received {}", share(there, Some(all))));
+        let progress = &mut |there, all| line.show(there == all, || format!("received {}", share(there, Some(all))));
         let mut export = Export::take(&options, directory.path(), progress).map_err(Failure::new)?;
         let written = io::copy(&mut export, &mut to).and_then(|_| to.sync_all());
         written.and_then(|()| fs::rename(&part, file)).map_err(cannot_write).map(|()| export)
@@ -143,7 +143,7 @@ pub(super) fn export(ExportArgs { file }: &ExportArgs, cluster: &ClusterArgs) ->
 fn options(cluster: &ClusterArgs) -> Result<ClientOptions, Failure> {
     let mut config = cluster.load()?;
     hovercraft_redis::configure(&mut config);
-    Ok(ClientOptions { service: Some(crate::cli::REDIS.to_owned()), ..config.client_options() })
+    Ok(ClientOptions { service: Some(hovercraft_bundled::REDIS.to_owned()), ..config.client_options() })
 }
 
 fn share(bytes: u64, all: Option<u64>) -> String {

@@ -9,3 +9,4 @@ mod wire;
 pub use draw::Shares;
 pub use judge::{Finding, Findings, KvHistory, judge};
 pub use load::{Load, Mix, decode, keys, reads_of};
+pub use wire::{operation, reply};

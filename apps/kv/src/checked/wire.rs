@@ -32,11 +32,11 @@ pub(super) fn encode(op: &Op) -> Bytes {
     request.encode()
 }
 
-/// Decodes the operation of a request that [`encode`] made.
+/// Decodes a request as an operation of the checker.
 ///
 /// # Errors
-/// The request is malformed.
-pub(super) fn operation(request: &Bytes) -> Result<Op, CodecError> {
+/// The request is malformed, or the checker has no model for it.
+pub fn operation(request: &Bytes) -> Result<Op, CodecError> {
     Ok(match Request::decode(request)? {
         Request::Get { key } => Op::get(key),
         Request::Set { key, value } => Op::set(key, value),
@@ -56,10 +56,18 @@ pub(super) fn operation(request: &Bytes) -> Result<Op, CodecError> {
 /// # Errors
 /// The reply is malformed, or is an `Error`, `Page`, `Watching` or `Usage`.
 pub(super) fn decode(op: &Op, body: &Bytes) -> Result<Ret, String> {
-    let response = Response::decode(body).map_err(|error| error.to_string())?;
-    let exists = matches!(op, Op::Key { op: KeyOp::Exists, .. });
-    Ok(match response {
-        Response::Value(value) if exists => Ret::Exists(value.is_some()),
+    Ok(match (op, reply(body)?) {
+        (Op::Key { op: KeyOp::Exists, .. }, Ret::Value(value)) => Ret::Exists(value.is_some()),
+        (_, ret) => ret,
+    })
+}
+
+/// Decodes a response as a reply of the checker.
+///
+/// # Errors
+/// The response is malformed, or is an `Error`, `Page`, `Watching` or `Usage`.
+pub fn reply(body: &Bytes) -> Result<Ret, String> {
+    Ok(match Response::decode(body).map_err(|error| error.to_string())? {
         Response::Value(value) => Ret::Value(value),
         Response::Stored => Ret::Stored,
         Response::Deleted(existed) => Ret::Deleted(existed),

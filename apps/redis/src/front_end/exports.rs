@@ -116,7 +116,7 @@ fn pass_on(
 /// reply is the file's length and contents, or an error. `directory` holds the temporary files, and
 /// is removed.
 fn answer(options: &ClientOptions, directory: &Path, mut to: io::PipeWriter) {
-    let export = Export::take(options, directory, |_, _| {});
+    let export = Export::take(options, directory, &mut |_, _| {});
     // The open export needs no name, and a killed front end would leave the file behind.
     _ = std::fs::remove_dir_all(directory);
     let written = match export {

@@ -35,7 +35,7 @@ impl Export {
     /// # Errors
     /// Fails if the snapshot cannot be obtained or stored. The error message says what happened and
     /// what to do.
-    pub fn take(options: &ClientOptions, directory: &Path, mut progress: impl FnMut(u64, u64)) -> io::Result<Self> {
+    pub fn take(options: &ClientOptions, directory: &Path, progress: &mut dyn FnMut(u64, u64)) -> io::Result<Self> {
         let no_room = |error| {
             io::Error::other(format!("cannot use {}: {error}; free disk space, or set TMPDIR", directory.display()))
         };

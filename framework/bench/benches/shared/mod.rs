@@ -8,13 +8,13 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_bench::measure::latencies::Latencies;
 use hovercraft_core::log::entry::{Entry, EntryKind, RequestHead};
 use hovercraft_core::message::{Append, AppendEntries, AppendEntry, Envelope, Message};
 use hovercraft_core::requests::unordered::{Arrival, UnorderedLimits, UnorderedSet};
 use hovercraft_core::service::{Timers, Typed, encode};
 use hovercraft_core::{GroupId, Incarnation, MemberId, Mode, NodeId, StateMachine};
 use hovercraft_kv::{Kv, Request};
+use hovercraft_measure::latencies::Latencies;
 use r2p2::message::{MessageHead, write_packets};
 use r2p2::reassembly::{Reassembler, ReassemblyLimits};
 use r2p2::wire::{Extensions, Header, MessageType, Packet, Policy, Session};

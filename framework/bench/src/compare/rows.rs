@@ -1,7 +1,7 @@
 //! Results of a comparison: one row per system, and the tables that show them.
 
-use crate::measure::statistics::median;
 use hovercraft_commands::output::{Table, grouped};
+use hovercraft_measure::statistics::median;
 use serde::Serialize;
 
 use crate::spread::Spread;

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
-use crate::measure::chart::Line;
-use crate::measure::latencies::{Latencies, Summary};
+use hovercraft_measure::latencies::{Latencies, Summary};
 use serde::Serialize;
+
+use crate::chart::Line;
 
 /// A histogram and its summary.
 #[derive(Clone, Debug, Serialize)]

@@ -3,7 +3,6 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::measure::outage::{Fault, Outage};
 use hovercraft_commands::local::LocalCluster;
 use hovercraft_commands::output::Failure;
 use hovercraft_commands::processes::{Event, Events, NodeCommand, Process};
@@ -11,6 +10,7 @@ use hovercraft_commands::status::counter;
 use hovercraft_core::NodeId;
 use hovercraft_core::membership::MemberRole;
 use hovercraft_core::node::StatusReport;
+use hovercraft_measure::outage::{Fault, Outage};
 use hovercraft_runtime::client::{ClientOptions, Operator, role_status};
 use r2p2::Instant;
 use r2p2_udp::Clock;

@@ -3,13 +3,13 @@
 
 use std::sync::{Arc, Mutex, PoisonError};
 
-use crate::measure::generator::{Ended, Request, Requests};
-use crate::measure::outage::Answered;
 use history::linearizability::increments::{Increment, Totals};
 use hovercraft_commands::any_app::{AnyApp, CounterRequests};
 use hovercraft_commands::catalog::{catalog, missing_requests};
 use hovercraft_commands::output::Failure;
 use hovercraft_commands::processes::NodeCommand;
+use hovercraft_measure::generator::{Ended, Request, Requests};
+use hovercraft_measure::outage::Answered;
 use hovercraft_runtime::client::{Client, Kind, NotExecuted, Outcome};
 
 use crate::workload::{Part, Workload, WorkloadOptions, workloads};

@@ -13,9 +13,9 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use crate::measure::machine::Machine;
 use hovercraft_commands::output::{EXIT_FAILED, Failure, say};
 use hovercraft_commands::processes::Events;
+use hovercraft_measure::machine::Machine;
 use r2p2_udp::Clock;
 use serde_json::json;
 

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use crate::measure::outage::{Outage, serialize_us};
 use hovercraft_core::node::ElectionStatus;
+use hovercraft_measure::outage::{Outage, serialize_us};
 use r2p2::Instant;
 use serde::Serialize;
 

@@ -3,11 +3,11 @@
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use crate::measure::arrivals::Process;
-use crate::measure::generator::{self, Observer, Options, Target};
-use crate::measure::load::Pace;
-use crate::measure::outage::{Fault, Outage};
 use hovercraft_commands::output::Failure;
+use hovercraft_measure::arrivals::Process;
+use hovercraft_measure::generator::{self, Observer, Options, Target};
+use hovercraft_measure::load::Pace;
+use hovercraft_measure::outage::{Fault, Outage};
 use hovercraft_runtime::client::{Client, ClientOptions};
 use r2p2_udp::Clock;
 use serde::Serialize;

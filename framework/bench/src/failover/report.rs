@@ -3,15 +3,15 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use crate::measure::chart::{self, ChartError, Labels};
-use crate::measure::outage::Outage;
 use hovercraft_commands::output::{Table, grouped};
+use hovercraft_measure::outage::Outage;
 use serde::Serialize;
 
 use super::distribution::Distribution;
 use super::kind::Kind;
 use super::phases::FailoverPhases;
 use super::repetition::Repetition;
+use crate::chart::{self, ChartError, Labels};
 
 /// Statistics of all repetitions of one fault. Times are in µs.
 #[derive(Clone, Debug, Serialize)]

@@ -1,6 +1,6 @@
 //! The cost of an operation on the testbed.
 
-use crate::measure::statistics::median;
+use hovercraft_measure::statistics::median;
 use serde::Serialize;
 
 /// Cost of an operation at the resources that a full-size machine runs out of first.

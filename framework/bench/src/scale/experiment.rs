@@ -1,10 +1,10 @@
 //! One load on an unreplicated server and on several clusters, in alternating rounds.
 
-use crate::measure::load::Pace;
-use crate::measure::verdict::Demands;
 use hovercraft_commands::output::{Failure, counted, grouped, tell};
 use hovercraft_commands::processes::Events;
 use hovercraft_commands::up::{DurabilityArg, ModeArg};
+use hovercraft_measure::load::Pace;
+use hovercraft_measure::verdict::Demands;
 use serde_json::{Value, json};
 
 use super::gains::{Gains, Measurement, Rounds};

@@ -1,12 +1,12 @@
 //! The result of an experiment: one row for each system, as a table and as a chart.
 
-use crate::measure::chart::{self, ChartError, Labels};
 use hovercraft_commands::output::{Table, grouped};
 use hovercraft_core::config::Mode;
 use serde::Serialize;
 
 use super::cost::Cost;
 use super::limit::{Limit, Utilization};
+use crate::chart::{self, ChartError, Labels};
 use crate::spread::Spread;
 use crate::system::GroupArgs;
 use crate::trial::Trial;

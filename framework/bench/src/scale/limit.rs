@@ -1,6 +1,6 @@
 //! Decides which resource limited the rate of a system.
 
-use crate::measure::statistics::median;
+use hovercraft_measure::statistics::median;
 use serde::Serialize;
 
 /// Utilization from which the load generator or the machine counts as saturated.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::time::Duration;
 
-use crate::measure::machine::Machine;
+use hovercraft_measure::machine::Machine;
 use hovercraft_platform::{process, thread};
 use r2p2::Instant;
 use r2p2_udp::Clock;

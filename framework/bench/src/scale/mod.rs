@@ -17,15 +17,15 @@ mod testbed;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use crate::measure::chart::ChartError;
-use crate::measure::machine::Machine;
 use hovercraft_commands::output::{Failure, say};
 use hovercraft_commands::processes::Events;
 use hovercraft_commands::up::{DurabilityArg, ModeArg};
+use hovercraft_measure::machine::Machine;
 use serde_json::Value;
 
 use self::experiment::Experiment;
 use self::resources::Resources;
+use crate::chart::ChartError;
 use crate::load::LoadArgs;
 use crate::placement::PlacementArgs;
 use crate::system::GroupArgs;

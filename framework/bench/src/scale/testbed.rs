@@ -3,13 +3,13 @@
 
 use std::path::Path;
 
-use crate::measure::generator::GeneratorError;
-use crate::measure::load::Pace;
-use crate::measure::machine::installed;
 use hovercraft_commands::local::LocalCluster;
 use hovercraft_commands::output::Failure;
 use hovercraft_commands::place::ClusterFiles;
 use hovercraft_commands::processes::NodeCommand;
+use hovercraft_measure::generator::GeneratorError;
+use hovercraft_measure::load::Pace;
+use hovercraft_measure::machine::installed;
 use hovercraft_runtime::config::{ClusterConfig, LocalPorts};
 use hovercraft_runtime::keys;
 use r2p2::Address;

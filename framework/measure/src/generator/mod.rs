@@ -1,4 +1,4 @@
-//! Load generator for a group. Each thread drives a [`Load`](crate::measure::load::Load) and owns a
+//! Load generator for a group. Each thread drives a [`Load`](crate::load::Load) and owns a
 //! socket and a client core for each of its logical clients.
 //!
 //! A server sees each logical client as a separate client, with its own address and session. A
@@ -24,8 +24,8 @@ use r2p2_udp::{Clock, SetupError};
 use serde::Serialize;
 
 use self::worker::Worker;
-use crate::measure::load::Pace;
-use crate::measure::verdict::Measured;
+use crate::load::Pace;
+use crate::verdict::Measured;
 
 /// Interval between progress reports to the observer.
 const PROGRESS: Duration = Duration::from_millis(100);
@@ -378,7 +378,7 @@ impl Counts {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::measure::arrivals::Process;
+    use crate::arrivals::Process;
 
     /// Never reached: these loads end by count.
     const LONG: Duration = Duration::from_secs(3600);

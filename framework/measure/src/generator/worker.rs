@@ -12,7 +12,7 @@ use r2p2_udp::datapath::{Datapath, ReceiveBatch, SocketId, TransmitBatch};
 use r2p2_udp::{Protected, Provider, Queues, Setup, SetupError, SocketOptions};
 
 use super::{Counts, Ended, GeneratorError, PROGRESS, Requests, Shared};
-use crate::measure::load::{End, InFlight, Load, Part, Plan};
+use crate::load::{End, InFlight, Load, Part, Plan};
 use hovercraft_platform::thread;
 
 /// Maximum number of datagrams per receive call.

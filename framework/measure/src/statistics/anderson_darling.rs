@@ -30,7 +30,7 @@ pub fn exponential(gaps: &[f64]) -> Option<f64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::measure::statistics::known;
+    use crate::statistics::known;
 
     #[test]
     fn exact_quantiles_fit_almost_perfectly() {

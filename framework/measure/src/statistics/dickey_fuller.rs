@@ -84,7 +84,7 @@ fn solve(mut matrix: Vec<Vec<f64>>, mut right: Vec<f64>) -> Option<Vec<f64>> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::measure::statistics::known;
+    use crate::statistics::known;
 
     #[test]
     fn regular_equations_are_solved_and_singular_ones_are_not() {

@@ -44,7 +44,7 @@ pub fn ranks(count: usize, share: f64) -> Option<(usize, usize)> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::measure::statistics::known;
+    use crate::statistics::known;
 
     #[test]
     fn ranks_match_the_table_in_the_textbook() {

@@ -54,7 +54,7 @@ fn ranks(series: &[f64]) -> Vec<f64> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::measure::statistics::known;
+    use crate::statistics::known;
 
     #[test]
     fn equal_values_share_their_mean_rank() {

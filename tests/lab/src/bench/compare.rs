@@ -1,14 +1,14 @@
-//! `hovercraft bench compare`, extended with the baseline costs of the machine and with
+//! `cargo lab bench compare`, extended with the baseline costs of the machine and with
 //! measurements of Redis and etcd.
 
 use std::process::ExitCode;
 use std::time::Duration;
 
 use hovercraft_bench::compare::{self, Extras};
-use hovercraft_bench::measure::machine::Machine;
 use hovercraft_bench::parse_seconds;
 use hovercraft_commands::output::{EXIT_FAILED, Failure};
 use hovercraft_commands::processes::Events;
+use hovercraft_measure::machine::Machine;
 use serde_json::json;
 
 use super::{HelpOrder, floor, peers};

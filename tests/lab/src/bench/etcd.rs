@@ -6,11 +6,11 @@ use std::process::Command;
 use hovercraft_bench::placement::PlacementArgs;
 use hovercraft_commands::output::Failure;
 use hovercraft_commands::processes::Process;
+use hovercraft_measure::tcp::RequestProtocol;
 use r2p2::Address;
 use serde_json::Value;
 
 use super::servers::{self, at, exchange, free_ports, wait_until};
-use super::tcp::RequestProtocol;
 
 /// Number of members.
 pub(super) const MEMBERS: usize = 3;

@@ -1,4 +1,4 @@
-//! `hovercraft bench failover` with etcd for comparison, if it is installed: how long it accepts no
+//! `cargo lab bench failover` with etcd for comparison, if it is installed: how long it accepts no
 //! write after its leader was killed.
 
 use std::process::ExitCode;
@@ -7,18 +7,18 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 use hovercraft_bench::failover::{self, Distribution, Peer, wait};
-use hovercraft_bench::measure::machine::installed;
-use hovercraft_bench::measure::outage::{Answered, Fault, Outage};
 use hovercraft_bench::placement::PlacementArgs;
 use hovercraft_bench::progress;
 use hovercraft_commands::output::Failure;
 use hovercraft_commands::processes::Events;
+use hovercraft_measure::machine::installed;
+use hovercraft_measure::outage::{Answered, Fault, Outage};
+use hovercraft_measure::tcp::RequestProtocol;
 use r2p2_udp::Clock;
 
 use super::HelpOrder;
 use super::etcd::{Etcd, Puts, Timers};
 use super::servers::{Scratch, exchange_within};
-use super::tcp::RequestProtocol;
 
 /// Timeout of a write, after which the next one is tried. A write in flight to the dead leader
 /// would otherwise block for seconds.

@@ -1,21 +1,16 @@
-//! The command `bench` of the program `hovercraft`: the standard benchmarks, plus those that only
-//! this project runs. The additional benchmarks measure the machine itself, other systems, long
-//! runs, a large state, and the experiments of the paper.
-//!
-//! The public modules are used by the workloads of that program, and by `hovercraft redis bench`.
+//! The `bench` command of the `lab` binary: the standard benchmarks, plus those that only this
+//! project runs. The additional benchmarks measure the machine itself, other systems, long runs, a
+//! large state, and the experiments of the paper.
 
-pub mod aging;
+pub(crate) mod aging;
 mod compare;
 mod etcd;
 mod failover;
 mod floor;
-pub mod operations;
 mod peers;
-pub mod popularity;
 mod scale;
 mod servers;
 mod state;
-pub mod tcp;
 
 use std::process::ExitCode;
 
@@ -50,12 +45,12 @@ impl Subcommands for Command {
     }
 }
 
-/// Returns the command `bench` for these workloads, which must be those of the program
-/// `hovercraft`.
+/// Returns the command `bench` for these workloads, which must be those of the bundled
+/// services.
 ///
 /// # Panics
 /// If this process has created a command `bench` before.
-pub fn command(all: Workloads) -> hovercraft_commands::Command {
+pub(crate) fn command(all: Workloads) -> hovercraft_commands::Command {
     hovercraft_bench::command_with::<Command>(all)
 }
 

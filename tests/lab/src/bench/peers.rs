@@ -11,19 +11,19 @@ use std::process::Command;
 use std::time::Duration;
 
 use hovercraft_bench::load::LoadArgs;
-use hovercraft_bench::measure::latencies::Summary;
-use hovercraft_bench::measure::machine::installed;
 use hovercraft_bench::placement::PlacementArgs;
 use hovercraft_bench::progress::{self, Watch};
 use hovercraft_commands::output::{Failure, Table};
 use hovercraft_commands::processes::{Events, Process};
+use hovercraft_measure::latencies::Summary;
+use hovercraft_measure::machine::installed;
+use hovercraft_measure::tcp::{self, RequestProtocol};
 use hovercraft_platform::{process, thread};
 use r2p2::Address;
 use serde::Serialize;
 
 use super::etcd::{Etcd, Puts, Timers};
 use super::servers::{self, Scratch, at, exchange, free_ports, wait_until};
-use super::tcp::{self, RequestProtocol};
 
 /// Number of commands that a connection to Redis sends at once, in the row with pipelining.
 const PIPELINE: usize = 16;

@@ -1,4 +1,4 @@
-//! `hovercraft bench state`: restarts, writes, disk space and memory with a state that is larger
+//! `cargo lab bench state`: restarts, writes, disk space and memory with a state that is larger
 //! than the memory of a node. docs/operations/measuring.md defines the figures.
 
 use std::collections::BTreeMap;
@@ -10,12 +10,6 @@ use std::time::Duration;
 use hovercraft_bench::cgroups::{Cgroup, Controller, Resource};
 use hovercraft_bench::failover::wait;
 use hovercraft_bench::load::LoadArgs;
-use hovercraft_bench::measure::arrivals;
-use hovercraft_bench::measure::generator::{self, Ended, GeneratorError, Observer, Options, Request, Requests};
-use hovercraft_bench::measure::latencies::Latencies;
-use hovercraft_bench::measure::machine::{self, Machine, installed};
-use hovercraft_bench::measure::statistics::median;
-use hovercraft_bench::measure::verdict::Demands;
 use hovercraft_bench::placement::PlacementArgs;
 use hovercraft_bench::progress::{self, ProgressBar, Watch};
 use hovercraft_bench::system::{GroupArgs, System};
@@ -29,6 +23,13 @@ use hovercraft_commands::status::counter;
 use hovercraft_commands::up::{DurabilityArg, ModeArg};
 use hovercraft_core::NodeId;
 use hovercraft_core::node::StatusReport;
+use hovercraft_measure::arrivals;
+use hovercraft_measure::generator::{self, Ended, GeneratorError, Observer, Options, Request, Requests};
+use hovercraft_measure::latencies::Latencies;
+use hovercraft_measure::machine::{self, Machine, installed};
+use hovercraft_measure::statistics::median;
+use hovercraft_measure::tcp::{self, RequestProtocol};
+use hovercraft_measure::verdict::Demands;
 use hovercraft_platform::{process, thread};
 use hovercraft_runtime::client::{ClientOptions, Outcome};
 use r2p2::Instant;
@@ -37,7 +38,6 @@ use serde_json::{Value, json};
 
 use super::etcd::{Etcd, MEMBERS, Puts, Timers};
 use super::servers::{Scratch, exchange_within};
-use super::tcp::{self, RequestProtocol};
 
 /// Size of a value in bytes.
 const VALUE_LEN: usize = 1000;
@@ -64,7 +64,7 @@ const PACE: Duration = Duration::from_millis(20);
 /// figure with its goal. The files are in $TMPDIR, which must be on a disk.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:\n  \
-        sudo hovercraft bench state --etcd\n  \
+        sudo target/release/lab bench state --etcd\n  \
         hovercraft bench state --size-mb 100 --memory-mib 0 --duration 5")]
 pub(crate) struct Args {
     /// Size of the state in MB, 40 to 7000, in values of 1000 bytes.

@@ -53,11 +53,10 @@ const PADDING: usize = 33_000;
 /// more than a node sends before the client asks for the rest.
 const REPLY_LENS: [usize; 8] = [17, 1_400, 1_464, 1_465, 2_900, 4_096, 10_000, 52_000];
 
-/// For each mutation (a deliberate bug), the seed of a run that has found it. Empty without the
-/// feature `mutations`, because a release must not contain their names.
-const RECORDED_SEEDS: &str = if cfg!(feature = "mutations") { include_str!("mutants.txt") } else { "" };
+/// For each mutation (a deliberate bug), the seed of a run that has found it.
+const RECORDED_SEEDS: &str = include_str!("mutants.txt");
 
-/// Returns the simulation of the project's own service, which `hovercraft sim` runs.
+/// Returns the simulation of the project's own service, which `cargo lab sim` runs.
 pub fn registers() -> Simulation {
     // All runs share the schemas, which take time to trace.
     static SIMULATION: LazyLock<Simulation> = LazyLock::new(|| {

@@ -34,8 +34,8 @@ pub struct Costs {
 }
 
 impl Costs {
-    /// The costs in docs/reference/performance/models.md, as `cargo bench -p hovercraft-cli --bench
-    /// workers` has measured them.
+    /// The costs in docs/reference/performance/models.md, as the `workers` benchmark has measured
+    /// them.
     pub const RECORDED: Self = Self {
         entry: Duration::from_nanos(475),
         dispatch: Duration::from_nanos(799),

@@ -10,8 +10,8 @@ use std::{fs, thread};
 
 use hovercraft::service::{Bytes, Reply, StateMachine};
 use hovercraft::{Class, Context, QueryContext};
-use hovercraft_cli::kv::Request;
 use hovercraft_core::service::BoxError;
+use hovercraft_kv::Request;
 use hovercraft_runtime::client::{Kind, PipelinedClient};
 use hovercraft_runtime::config::{ClusterConfig, Durability, Threads};
 use hovercraft_runtime::node::RunningNode;

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 /// A job queue, written the obvious way: a worker takes the first row of a table, and nothing
 /// remembers where the queue starts.
 #[derive(Debug, Default, Serialize, Deserialize)]
-pub struct Jobs {
+pub(crate) struct Jobs {
     queue: Table<u64, String>,
     last_id: u64,
     /// Data that only lies beside the queue.
@@ -16,7 +16,7 @@ pub struct Jobs {
 
 /// A request to [`Jobs`]. The reply is the id of the affected row, or `None` if the queue is empty.
 #[derive(Debug, Serialize, Deserialize)]
-pub enum JobRequest {
+pub(crate) enum JobRequest {
     /// Appends a job.
     Push(String),
     /// Removes the oldest job.

@@ -1,6 +1,7 @@
-//! `hovercraft bench aging`: whether clusters keep the speed and the size of their first minute.
+//! `cargo lab bench aging`: whether clusters keep the speed and the size of their first minute.
 //! docs/operations/measuring.md defines the figures.
 
+mod chore;
 mod jobs;
 mod load;
 mod report;
@@ -13,20 +14,21 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 use hovercraft_bench::cgroups::{Controller, Resource};
-use hovercraft_bench::measure::machine::Machine;
-use hovercraft_bench::measure::verdict::Check;
 use hovercraft_bench::progress::{self, ProgressBar};
 use hovercraft_bench::system::GroupArgs;
 use hovercraft_bench::{document, parse_rate, save};
 use hovercraft_commands::output::{EXIT_FAILED, Failure, grouped, say};
 use hovercraft_commands::processes::{Event, Events};
 use hovercraft_commands::up::{DurabilityArg, ModeArg};
+use hovercraft_measure::machine::Machine;
+use hovercraft_measure::verdict::Check;
 use r2p2_udp::Clock;
 use serde_json::{Value, json};
 
-pub use self::jobs::{JobRequest, Jobs};
+use self::chore::Chore;
+pub(crate) use self::jobs::Jobs;
 use self::report::TABLE_HEAD;
-use self::subject::{Chore, Subject};
+use self::subject::Subject;
 use self::workload::{OTHER_VALUE_LEN, Shape, Workload};
 
 const NODES: u16 = 3;
@@ -52,8 +54,8 @@ const CHORES: [Chore; 3] = [Chore::Backup, Chore::Restart, Chore::Replace];
 #[derive(clap::Args, Debug)]
 #[command(
     after_help = "Exit code 1 if the run fails. Ctrl-C ends it early; the data so far is judged.\n\nExamples:\n  \
-        sudo hovercraft bench aging --out aging\n  \
-        sudo hovercraft bench aging --workloads queue --other-mb 4000\n  \
+        sudo target/release/lab bench aging --out aging\n  \
+        sudo target/release/lab bench aging --workloads queue --other-mb 4000\n  \
         hovercraft bench aging --minutes 600 --memory-mib 0    ten hours, without root"
 )]
 pub(crate) struct Args {

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use hovercraft_bench::measure::chart::{self, ChartError, Labels, Line};
-use hovercraft_bench::measure::statistics::median;
-use hovercraft_bench::measure::verdict::Check;
+use hovercraft_bench::chart::{self, ChartError, Labels, Line};
+use hovercraft_measure::statistics::median;
+use hovercraft_measure::verdict::Check;
 use serde::Serialize;
 
-use super::subject::Chore;
+use super::chore::Chore;
 use super::workload::Workload;
 
 /// Maximum CPU time per operation at the end of a run, as a multiple of that at its start.

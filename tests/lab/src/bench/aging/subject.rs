@@ -7,32 +7,23 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use hovercraft_bench::cgroups::{Cgroup, Controller};
-use hovercraft_bench::measure::machine::disk_taken;
 use hovercraft_bench::system::GroupArgs;
 use hovercraft_commands::local::LocalCluster;
 use hovercraft_commands::output::Failure;
 use hovercraft_commands::place::ClusterFiles;
 use hovercraft_commands::processes::{Events, NodeCommand, Process};
 use hovercraft_core::NodeId;
+use hovercraft_measure::machine::disk_taken;
 use hovercraft_platform::{child, process};
 use hovercraft_runtime::client::ClientOptions;
 
+use super::chore::Chore;
 use super::load::Load;
 use super::report::{History, Sample};
 use super::workload::{Shape, Workload};
 
 /// Timeout of an operation. It is longer than any recovery of a cluster.
 const GIVE_UP: Duration = Duration::from_secs(10);
-
-/// A routine operation on a running cluster.
-#[derive(Clone, Copy, Debug)]
-pub(super) enum Chore {
-    Backup,
-    /// Kills a node and starts it again.
-    Restart,
-    /// Kills a node and deletes its data, so that it joins again and fetches the state.
-    Replace,
-}
 
 /// A cluster with its load, and what was measured so far.
 pub(super) struct Subject {

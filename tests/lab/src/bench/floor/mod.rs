@@ -1,16 +1,16 @@
-//! `hovercraft bench floor`: cost of the machine and the datapath without any protocol.
+//! `cargo lab bench floor`: cost of the machine and the datapath without any protocol.
 
 mod stations;
 
 use std::process::ExitCode;
 use std::time::Duration;
 
-use hovercraft_bench::measure::machine::Machine;
 use hovercraft_bench::placement::PlacementArgs;
 use hovercraft_bench::progress;
 use hovercraft_bench::{document, parse_seconds};
 use hovercraft_commands::local;
 use hovercraft_commands::output::{Failure, Table, grouped, say};
+use hovercraft_measure::machine::Machine;
 use hovercraft_multicast::fan_out::Group;
 use hovercraft_runtime::config::{ClusterConfig, FanOut};
 use serde_json::json;

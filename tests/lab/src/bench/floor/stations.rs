@@ -13,7 +13,7 @@ use std::sync::mpsc::{self, Receiver};
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_bench::measure::latencies::Latencies;
+use hovercraft_measure::latencies::Latencies;
 use hovercraft_multicast::fan_out::{Group, JoinError, SenderError};
 use hovercraft_platform::thread;
 use r2p2::{Address, Instant};

@@ -1,4 +1,4 @@
-//! `hovercraft bench scale`, extended with the options [`standard`] and [`paper`]. Both run several
+//! `cargo lab bench scale`, extended with the options [`standard`] and [`paper`]. Both run several
 //! experiments, each with a [`preset`] load.
 
 mod estimate;

@@ -1,8 +1,8 @@
 //! `bench scale --paper`: repeats the [published](super::published) experiments, and compares the
 //! gains.
 
+use hovercraft_bench::chart::{self, ChartError, Labels};
 use hovercraft_bench::load::LoadArgs;
-use hovercraft_bench::measure::chart::{self, ChartError, Labels};
 use hovercraft_bench::scale::Report;
 use hovercraft_bench::scale::cost::Cost;
 use hovercraft_bench::scale::experiment::Experiment;

@@ -1,11 +1,11 @@
 //! Loads that are defined in the program, not by the command line.
 
 use hovercraft_bench::load::LoadArgs;
-use hovercraft_bench::measure::service_time::ServiceTime;
 use hovercraft_bench::scale::experiment::Experiment;
 use hovercraft_bench::scale::resources::Resources;
 use hovercraft_bench::workload::WorkloadOptions;
 use hovercraft_commands::output::Failure;
+use hovercraft_measure::service_time::ServiceTime;
 
 /// Share of a core for each node, in percent, if a load needs a CPU limit but `--cpu` is `none`.
 const CPU_PERCENT: u32 = 15;

@@ -3,10 +3,10 @@
 //! Source: Kogias and Bugnion, "HovercRaft", EuroSys 2020, §7. Rates are in thousands of requests
 //! per second. A rate from a graph is the highest one with a p99 of at most 500 µs.
 
-use hovercraft_bench::measure::service_time::ServiceTime;
 use hovercraft_bench::workload::WorkloadOptions;
 use hovercraft_commands::up::ModeArg::{self, Hovercraft, HovercraftPlusPlus, Raft};
 use hovercraft_core::requests::repliers::ReplierChoice;
+use hovercraft_measure::service_time::ServiceTime;
 use serde::Serialize;
 
 use super::preset::{Bottleneck, LONG_REPLIES, ONE_US, Preset, SHORT_WRITES, synthetic};

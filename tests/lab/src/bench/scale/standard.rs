@@ -1,6 +1,6 @@
 //! `bench scale --standard`: four loads that show when more nodes help, and when they do not.
 
-use hovercraft_bench::measure::chart::{self, ChartError, Labels, Line};
+use hovercraft_bench::chart::{self, ChartError, Labels, Line};
 use hovercraft_bench::scale::Report;
 use hovercraft_bench::scale::experiment::Experiment;
 use hovercraft_bench::scale::gains::{GAIN_AXIS, Gains, doubt_mark, nodes_axis};

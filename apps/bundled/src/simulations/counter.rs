@@ -1,0 +1,43 @@
+//! The counter under faults: every reply is the sum of all earlier additions.
+
+use hovercraft::simulator::{Model, Simulation, check};
+use rand::Rng;
+
+use crate::counter::{Counter, Request};
+
+pub(crate) fn simulation() -> Simulation {
+    let amount = |request| match request {
+        Request::Get => 0,
+        Request::Add(amount) => amount,
+    };
+    check(Counter::default)
+        // The amounts differ, so that a sum shows which additions it contains.
+        .requests(|rng, _| if rng.random() { Request::Get } else { Request::Add(rng.random_range(1..1 << 32)) })
+        .model_by_part::<Sum, ()>(move |request| Some(((), amount(request))), Some)
+        .into()
+}
+
+/// A counter whose only operation adds an amount. A read adds 0.
+enum Sum {}
+
+impl Model for Sum {
+    type Op = u64;
+    type Ret = u64;
+    type State = u64;
+
+    fn init() -> u64 {
+        0
+    }
+
+    fn step(sum: &u64, amount: &u64, reply: Option<&u64>) -> Option<u64> {
+        Some(sum + amount).filter(|next| reply.is_none_or(|reply| reply == next))
+    }
+
+    fn observes_only(amount: &u64, _: Option<&u64>) -> bool {
+        *amount == 0
+    }
+
+    fn needs(amount: &u64, reply: &u64) -> Option<u64> {
+        reply.checked_sub(*amount)
+    }
+}

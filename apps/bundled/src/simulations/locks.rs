@@ -1,0 +1,86 @@
+//! The lock service under faults: a lock never returns to a former holder.
+//!
+//! Clients here send requests at random. The tests of `hovercraft-locks` simulate clients that
+//! follow the protocol, and check that two of them never rely on a lock at the same time.
+
+use hovercraft::simulator::{Model, SimulatedClient, Simulation, check};
+use hovercraft_locks::{LEASE_MIN, Locks, Reply, Request};
+use rand::Rng;
+use rand::rngs::SmallRng;
+
+/// Number of locks. It is small, so that clients wait for each other.
+const LOCKS: u32 = 2;
+
+pub(crate) fn simulation() -> Simulation {
+    check(Locks::default)
+        .requests(request)
+        .invariant(Locks::is_consistent)
+        .model_by_part::<Fencing, String>(|request| Some((lock_of(request)?, ())), |reply| Some(token_in(&reply)))
+        .into()
+}
+
+fn request(rng: &mut SmallRng, client: &SimulatedClient) -> Request {
+    let name = format!("lock-{}", rng.random_range(0..LOCKS));
+    match rng.random_range(0..100) {
+        0..40 => Request::Claim {
+            name,
+            owner: format!("client {}", client.number()),
+            // Short leases can expire within a run.
+            lease: rng.random_range(LEASE_MIN..2 * LEASE_MIN),
+            wait: rng.random_ratio(3, 4),
+        },
+        40..55 => Request::Renew { name },
+        55..80 => Request::Release { name },
+        80..90 => Request::List { after: None },
+        _ => Request::List { after: Some(name) },
+    }
+}
+
+fn lock_of(request: Request) -> Option<String> {
+    match request {
+        Request::Claim { name, .. } | Request::Renew { name } | Request::Release { name } => Some(name),
+        Request::List { .. } => None,
+    }
+}
+
+fn token_in(reply: &Reply) -> Option<u64> {
+    if let Reply::Held { token } = reply { Some(*token) } else { None }
+}
+
+/// A resource that one lock protects. It remembers the greatest fencing token, and no reply may tell
+/// a client that it holds the lock with a smaller one.
+enum Fencing {}
+
+impl Model for Fencing {
+    type Op = ();
+    /// The client's token, if it holds the lock.
+    type Ret = Option<u64>;
+    type State = u64;
+
+    fn init() -> u64 {
+        0
+    }
+
+    fn step(greatest: &u64, (): &(), reply: Option<&Option<u64>>) -> Option<u64> {
+        match reply {
+            Some(Some(token)) if token < greatest => None,
+            Some(Some(token)) => Some(*token),
+            Some(None) | None => Some(*greatest),
+        }
+    }
+
+    fn observes_only((): &(), reply: Option<&Option<u64>>) -> bool {
+        !matches!(reply, Some(Some(_)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_model_rejects_only_a_former_holder() {
+        let step = |token| Fencing::step(&5, &(), Some(&token));
+        assert_eq!([Some(4), Some(5), Some(6), None].map(step), [None, Some(5), Some(6), Some(5)]);
+    }
+}

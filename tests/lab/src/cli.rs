@@ -1,0 +1,29 @@
+//! The `lab` binary: everything that `hovercraft` has, plus the project's own swarm and benchmarks.
+
+use std::process::ExitCode;
+
+use hovercraft::App;
+
+use crate::bench::aging::Jobs;
+use crate::{bench, swarm};
+
+/// The cargo alias that runs this build. The help and the replay commands start with it.
+pub const NAME: &str = if cfg!(feature = "mutations") { "cargo lab-mutations" } else { "cargo lab" };
+
+const ABOUT: &str = "\
+The `hovercraft` binary, plus the project's own swarm and benchmarks
+
+Without --app, `sim` simulates a test service that exercises the whole protocol. `bench` also measures the machine, \
+other systems, long runs, large states and the experiments of the paper.";
+
+/// Runs the command that the arguments of this process name.
+pub fn main() -> ExitCode {
+    hovercraft_cli::program(NAME)
+        .about(ABOUT)
+        .example("sim swarm --minutes 5", "look for bugs in the protocol")
+        .example("bench floor", "measure the machine without any protocol")
+        .simulation(swarm::registers())
+        .bench_command(bench::command)
+        .app(App::new("jobs", Jobs::default).about("A job queue, for `bench aging`"))
+        .run()
+}
