@@ -157,7 +157,8 @@ mod tests {
 
     #[test]
     fn totals_include_every_run() {
-        let seed = (0..).map(|number| swarm::seed_of(1, number)).find(|seed| swarm::Options::draw(*seed).cluster.nodes >= 3);
+        let seed =
+            (0..).map(|number| swarm::seed_of(1, number)).find(|seed| swarm::Options::draw(*seed).cluster.nodes >= 3);
         let report =
             crate::target::registers().run(&swarm::Case::of(seed.expect("some seed draws three nodes or more")));
         let mut summary = Summary::default();

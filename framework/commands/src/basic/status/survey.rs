@@ -2,10 +2,10 @@
 
 use std::thread;
 
+use hovercraft_admin::operator::Overview;
 use hovercraft_core::admin::MembersReport;
 use hovercraft_core::membership::MemberRole;
 use hovercraft_core::node::StatusReport;
-use hovercraft_core::operator::Overview;
 use hovercraft_core::{MemberId, NodeId};
 use hovercraft_multicast::RoleStatus;
 use hovercraft_runtime::client::{ClientOptions, Operator, OperatorError, StatusError};
