@@ -76,7 +76,7 @@ pub use crate::probe::CallResult;
 pub use history::subject::{Subject, Value};
 pub use hovercraft_core::service::{Bytewise, Valuewise};
 
-pub use crate::swarm::service::executed::{CallResult, Executed};
+pub use crate::swarm::service::executed::Executed;
 pub use crate::swarm::service::exercised::Exercised;
 pub use crate::swarm::service::observed::PLANNED_PANIC;
 pub use crate::swarm::service::plan::SimulatedClient;

@@ -36,10 +36,9 @@ mod time;
 use std::fmt;
 use std::time::Duration;
 
-use hovercraft_admin::start::{Refusal, Socket, Startup, Write};
+use hovercraft_admin::start::Write;
 use hovercraft_core::applier::Applier;
 use hovercraft_core::client::Endpoint;
-use hovercraft_core::storage::Identity;
 use hovercraft_core::{Node, StateMachine, UnixTime};
 use hovercraft_multicast::aggregator::Aggregator;
 use hovercraft_multicast::gateway::Gateway;

@@ -25,7 +25,6 @@ use crate::checkers::restored::Restored;
 use crate::checkers::self_check::SelfCheck;
 use crate::checkers::{self, Checkers, Violation};
 use crate::flight::{Party, message};
-use crate::swarm::service::observed::Observed;
 use crate::twin::Twin;
 use crate::world::datagram::Datagram;
 use crate::world::record::tally::{self, CounterTotals};
