@@ -15,7 +15,7 @@ use hovercraft::NodeId;
 use hovercraft::client::{Client, Outcome};
 use hovercraft::config::{ClusterConfig, FanOut, LocalPorts};
 use hovercraft_cli::counter::{Counter, Request};
-use hovercraft_runtime::client::status;
+use hovercraft_control::admin::status;
 
 fn main() -> Result<(), Box<dyn Error>> {
     let mut config = ClusterConfig::local(3, &LocalPorts::free(3)?);

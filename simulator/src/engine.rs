@@ -10,10 +10,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use bytes::{Buf, BufMut, Bytes};
+use hovercraft_core::file_system::{Access, File, Files};
 use hovercraft_core::storage::{StorageError, io_error};
 use hovercraft_core::table::{Batch, Engine, EngineFiles, MemoryVersion, Scan, TableId, TableSize, Version, Visit};
-
-use hovercraft_storage::file_system::{Access, File, Files};
 use hovercraft_storage::space::check_growth;
 use hovercraft_storage::tables::TableFiles;
 
@@ -25,11 +24,11 @@ const NONE: u32 = u32::MAX;
 /// A switch that makes the next lookup or scrub in a table engine on one disk fail, as a bad sector
 /// does. Scans never fail, because checkers read whole tables.
 #[derive(Clone, Debug, Default)]
-pub struct ReadFault(Arc<AtomicBool>);
+pub(crate) struct ReadFault(Arc<AtomicBool>);
 
 impl ReadFault {
     /// Sets whether the next lookup or scrub fails.
-    pub fn set(&self, fails: bool) {
+    pub(crate) fn set(&self, fails: bool) {
         self.0.store(fails, Ordering::Relaxed);
     }
 
@@ -43,7 +42,7 @@ impl ReadFault {
 }
 
 /// Returns the files of simulated engines in a directory.
-pub fn table_files(files: &Files, directory: &Path, fault: &ReadFault) -> Box<dyn EngineFiles> {
+pub(crate) fn table_files(files: &Files, directory: &Path, fault: &ReadFault) -> Box<dyn EngineFiles> {
     let (own, fault) = (Arc::clone(files), fault.clone());
     TableFiles::new(files, directory, move |path| Ok(Arc::new(SimulatedEngine::open(&own, path, &fault)?)))
 }

@@ -9,8 +9,8 @@
 pub mod bundles;
 pub mod check;
 pub mod checkers;
+mod engine;
 mod event;
-pub mod file_system;
 pub mod flight;
 pub mod network;
 pub mod page;

@@ -19,10 +19,11 @@ use bytes::Bytes;
 use hdrhistogram::Histogram;
 use hovercraft::NodeId;
 use hovercraft_cli::kv::{Kv, Request};
+use hovercraft_config::{ClusterConfig, Durability, FanOut, LocalPorts};
+use hovercraft_control::admin::Operator;
 use hovercraft_core::admin::AdminCommand;
 use hovercraft_core::node::StatusReport;
-use hovercraft_runtime::client::{Kind, Operator, Outcome, PipelinedClient};
-use hovercraft_runtime::config::{ClusterConfig, Durability, FanOut, LocalPorts};
+use hovercraft_runtime::client::{Kind, Outcome, PipelinedClient};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 

@@ -15,12 +15,13 @@ use std::{env, fs};
 use bytes::Bytes;
 use hovercraft::client::AsyncClient;
 use hovercraft::{Class, Context, NodeId, QueryContext, Service, Table};
+use hovercraft_config::ClientOptions;
+use hovercraft_config::keys;
+use hovercraft_config::{ClusterConfig, FanOut, LocalPorts};
 use hovercraft_core::IntoStateMachine;
 use hovercraft_core::service::Interface;
 use hovercraft_kv::{Kv, Request};
-use hovercraft_runtime::client::{ClientOptions, Outcome};
-use hovercraft_runtime::config::{ClusterConfig, FanOut, LocalPorts};
-use hovercraft_runtime::keys;
+use hovercraft_runtime::client::Outcome;
 use serde::{Deserialize, Serialize};
 
 const ROUNDS: usize = 5;

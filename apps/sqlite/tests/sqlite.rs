@@ -8,7 +8,7 @@ use hovercraft::node::RunningNode;
 use hovercraft::rand::Rng;
 use hovercraft::service::{AgreedClock, Effects, decode, encode};
 use hovercraft::{Client, ClusterConfig, Context, NodeId, Outcome, QueryContext, Service, UnixTime, simulator};
-use hovercraft_runtime::client::status;
+use hovercraft_control::admin::status;
 use hovercraft_sqlite::Value::{Blob, Integer, Null, Real, Text};
 use hovercraft_sqlite::{Database, RESULT_BYTES_MAX, Request, VALUE_BYTES_MAX, Value, name, vfs};
 

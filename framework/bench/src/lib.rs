@@ -29,7 +29,7 @@ use crate::measure::chart::ChartError;
 use crate::measure::machine::Machine;
 use clap::Subcommand;
 use hovercraft_commands::output::{Failure, tell};
-use hovercraft_runtime::trusted;
+use hovercraft_config::trusted;
 use serde_json::{Value, json};
 
 use self::workload::{WorkloadOptions, Workloads, workloads};

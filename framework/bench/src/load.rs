@@ -9,7 +9,7 @@ use hovercraft_commands::any_app::AnyApp;
 use hovercraft_commands::catalog::missing_requests;
 use hovercraft_commands::output::{Failure, counted};
 use hovercraft_commands::processes::NodeCommand;
-use hovercraft_runtime::client::ClientOptions;
+use hovercraft_config::ClientOptions;
 use serde_json::{Value, json};
 
 use super::placement::PlacementArgs;

@@ -4,12 +4,14 @@ use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
 use history::subject::Subject;
+use hovercraft_config::ClientOptions;
+use hovercraft_config::ClusterConfig;
+use hovercraft_control::node::{self, RunningNode, StoredState, TrialService};
 use hovercraft_core::service::schema::Schema;
 use hovercraft_core::service::{ClientHello, Descriptor, Message};
 use hovercraft_core::{Class, NodeId, StateMachine};
-use hovercraft_runtime::client::{ClientOptions, Kind};
-use hovercraft_runtime::config::ClusterConfig;
-use hovercraft_runtime::node::{self, RunningNode, StartError, StoredState, TrialService};
+use hovercraft_runtime::client::Kind;
+use hovercraft_runtime::node::StartError;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use serde::de::DeserializeOwned;

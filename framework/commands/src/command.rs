@@ -6,11 +6,11 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
+use hovercraft_config::ClientOptions;
+use hovercraft_config::{ClusterConfig, limit_look_ups};
+use hovercraft_control::admin::Operator;
 use hovercraft_core::applier::{ONLY_READS, OVER_QUOTA};
-use hovercraft_runtime::client::{
-    Client, ClientOptions, Event, Kind, LastError, NotExecuted, Operator, Outcome, SubmitError,
-};
-use hovercraft_runtime::config::{ClusterConfig, limit_look_ups};
+use hovercraft_runtime::client::{Client, Event, Kind, LastError, NotExecuted, Outcome, SubmitError};
 use r2p2::Instant;
 use r2p2_udp::Clock;
 

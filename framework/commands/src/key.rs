@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Subcommand;
-use hovercraft_runtime::keys::{self, KeySource, Rotation};
+use hovercraft_config::keys::{self, KeySource, Rotation};
 use r2p2::wire::ClientKey;
 
 use crate::output::{Failure, say};

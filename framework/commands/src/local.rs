@@ -7,11 +7,12 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
+use hovercraft_config::ClientOptions;
+use hovercraft_config::{ClusterConfig, FanOut, LocalPorts};
+use hovercraft_control::admin;
+use hovercraft_control::node;
 use hovercraft_core::NodeId;
 use hovercraft_core::node::StatusReport;
-use hovercraft_runtime::client::{self, ClientOptions};
-use hovercraft_runtime::config::{ClusterConfig, FanOut, LocalPorts};
-use hovercraft_runtime::node;
 use r2p2::Address;
 use r2p2_udp::Clock;
 
@@ -234,11 +235,11 @@ pub(crate) fn launch(role: Role, command: &mut Command, files: &ClusterFiles) ->
 }
 
 /// Requests the status of several nodes in parallel.
-pub fn ask_all(options: &ClientOptions, ids: &[u16]) -> Vec<Result<StatusReport, client::StatusError>> {
+pub fn ask_all(options: &ClientOptions, ids: &[u16]) -> Vec<Result<StatusReport, admin::StatusError>> {
     std::thread::scope(|scope| {
         let ask = |id: &u16| {
             let node = NodeId(*id);
-            scope.spawn(move || client::status(options, node))
+            scope.spawn(move || admin::status(options, node))
         };
         let asked: Vec<_> = ids.iter().map(ask).collect();
         asked.into_iter().map(|asked| asked.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))).collect()

@@ -8,7 +8,7 @@ use tracing_subscriber::filter::Targets;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 
-use hovercraft_runtime::log_output;
+use hovercraft_control::log_output;
 use hovercraft_runtime::metrics::telemetry::TRACE_TARGET;
 
 use crate::naming::own;

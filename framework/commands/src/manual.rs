@@ -5,7 +5,7 @@ use std::process::ExitCode;
 use std::{fs, io};
 
 use clap_complete::aot::{Shell, generate};
-use hovercraft_runtime::trusted;
+use hovercraft_config::trusted;
 
 use crate::command_line::own_definition;
 use crate::naming::program_name;

@@ -4,9 +4,9 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use hovercraft_config::{ClusterConfig, Durability};
 use hovercraft_core::NodeId;
 use hovercraft_core::node::StopReason;
-use hovercraft_runtime::config::{ClusterConfig, Durability};
 use hovercraft_runtime::node::{NodeError, StartError};
 use hovercraft_runtime::storage::describe_full_disk;
 use r2p2_udp::Clock;

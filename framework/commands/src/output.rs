@@ -7,8 +7,8 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use hovercraft_control::log_output;
 use hovercraft_runtime::client::ConnectError;
-use hovercraft_runtime::log_output;
 
 use crate::naming::own;
 

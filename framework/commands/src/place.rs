@@ -8,7 +8,7 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 
-use hovercraft_runtime::trusted::{self, own_uid};
+use hovercraft_config::trusted::{self, own_uid};
 
 use crate::naming::program_name;
 use crate::output::Failure;

@@ -4,8 +4,8 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use hovercraft_runtime::config::ClusterConfig;
-use hovercraft_runtime::roles::{self, RoleStartError, StartedRole};
+use hovercraft_config::ClusterConfig;
+use hovercraft_control::roles::{self, RoleStartError, StartedRole};
 
 use crate::logging;
 use crate::output::Failure;

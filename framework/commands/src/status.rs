@@ -5,10 +5,11 @@ use std::process::ExitCode;
 use std::thread;
 use std::time::Duration;
 
+use hovercraft_config::ClientOptions;
+use hovercraft_config::ClusterConfig;
+use hovercraft_control::admin::{self, StatusError};
 use hovercraft_core::node::{Histogram, PeerStatus, StatusReport, Waits};
 use hovercraft_multicast::{CounterValue, RoleStatus};
-use hovercraft_runtime::client::{self, ClientOptions, StatusError};
-use hovercraft_runtime::config::ClusterConfig;
 use r2p2::Address;
 use serde_json::{Value, json};
 
@@ -61,7 +62,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     // Nodes and roles share the time limit.
     let (replies, roles) = thread::scope(|scope| {
         let options = &options;
-        let ask = |(name, address)| (name, scope.spawn(move || client::role_status(options, address)));
+        let ask = |(name, address)| (name, scope.spawn(move || admin::role_status(options, address)));
         let asked: Vec<_> = roles(&config).map(ask).collect();
         let replies = local::ask_all(options, &ids);
         let roles = asked.into_iter().map(|(name, thread)| {

@@ -6,8 +6,8 @@ use std::sync::mpsc::{self, Receiver};
 
 use clap::ValueEnum;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
+use hovercraft_config::{ClusterConfig, Durability, FanOut, GatewaySection};
 use hovercraft_core::Mode;
-use hovercraft_runtime::config::{ClusterConfig, Durability, FanOut, GatewaySection};
 use serde_json::json;
 
 use crate::any_app::AnyApp;

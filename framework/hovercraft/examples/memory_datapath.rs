@@ -317,8 +317,8 @@ mod tests {
         let address = UdpSocket::bind("127.0.0.1:0").unwrap().local_addr().unwrap().into();
         config.gateway = Some(hovercraft::config::GatewaySection { address, ..Default::default() });
         let roles = [
-            hovercraft_runtime::roles::aggregator(std::slice::from_ref(&config)).unwrap(),
-            hovercraft_runtime::roles::gateway(&config).unwrap(),
+            hovercraft_control::roles::aggregator(std::slice::from_ref(&config)).unwrap(),
+            hovercraft_control::roles::gateway(&config).unwrap(),
         ];
         count(&config).unwrap();
         let cards: Vec<_> = CARDS.lock().unwrap().iter().filter_map(Weak::upgrade).collect();

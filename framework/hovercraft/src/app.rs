@@ -12,8 +12,8 @@ use hovercraft_commands::checked::CheckedLoad;
 use hovercraft_commands::health::Finding;
 use hovercraft_commands::versions::Candidate;
 use hovercraft_commands::{AnyApp, Runnable};
+use hovercraft_config::ClusterConfig;
 use hovercraft_core::service::BoxError;
-use hovercraft_runtime::config::ClusterConfig;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 #[cfg(feature = "sim")]

@@ -23,12 +23,12 @@
 //! ```
 
 #[doc(inline)]
-pub use hovercraft_core::config::Mode;
-#[doc(inline)]
-pub use hovercraft_core::requests::repliers::ReplierChoice;
-#[doc(inline)]
-pub use hovercraft_runtime::config::{
+pub use hovercraft_config::{
     Address, AggregatorSection, ClientSection, ClusterConfig, ConfigError, Durability, FanOut, FaultsSection,
     GatewaySection, LimitsSection, LocalPorts, NodeEntry, RouterChoice, RouterSection, TelemetrySection, Threads,
     TimingSection,
 };
+#[doc(inline)]
+pub use hovercraft_core::config::Mode;
+#[doc(inline)]
+pub use hovercraft_core::requests::repliers::ReplierChoice;

@@ -21,10 +21,12 @@
 
 use std::time::Duration;
 
+#[doc(inline)]
+pub use hovercraft_control::node::{InitError, RunningNode};
 use hovercraft_core::NodeId;
 use hovercraft_core::service::IntoStateMachine;
 #[doc(inline)]
-pub use hovercraft_runtime::node::{InitError, NodeError, Role, RoleChanges, RunningNode, StartError, Stopper};
+pub use hovercraft_runtime::node::{NodeError, Role, RoleChanges, StartError, Stopper};
 
 use crate::ClusterConfig;
 
@@ -47,7 +49,7 @@ pub fn start<Kind, S: IntoStateMachine<Kind>>(
     service: S,
 ) -> Result<RunningNode, StartError> {
     hovercraft_engines::install();
-    hovercraft_runtime::node::start(config, node, name, service)
+    hovercraft_control::node::start(config, node, name, service)
 }
 
 /// Initializes a new, empty cluster with the nodes of `config`, as `hovercraft cluster init` does.
@@ -62,5 +64,5 @@ pub fn start<Kind, S: IntoStateMachine<Kind>>(
 /// # Errors
 /// If no cluster was initialized, or if the outcome is unknown.
 pub fn init(config: &ClusterConfig, timeout: Duration) -> Result<(), InitError> {
-    hovercraft_runtime::node::init(config, timeout)
+    hovercraft_control::node::init(config, timeout)
 }

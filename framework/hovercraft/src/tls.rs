@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use hovercraft_runtime::file_watch::FileWatch;
-use hovercraft_runtime::trusted;
+use hovercraft_config::file_watch::FileWatch;
+use hovercraft_config::trusted;
 use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};

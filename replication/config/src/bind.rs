@@ -46,7 +46,7 @@ pub enum BindError {
 
 /// Opens a socket at `address`, the value of the configuration key `field`. Waits for up to a
 /// second if the port is in use.
-pub(crate) fn bind(field: &'static str, address: Address) -> Result<UdpSocket, BindError> {
+pub fn bind(field: &'static str, address: Address) -> Result<UdpSocket, BindError> {
     let mut opened = open(address);
     for _ in 0..RETRIES.0 {
         if !opened.as_ref().is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse) {

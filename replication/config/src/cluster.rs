@@ -18,14 +18,14 @@ use hovercraft_multicast::fan_out::{Group, Interface, Route, TTL_DEFAULT};
 use hovercraft_multicast::gateway::GatewayConfig;
 use hovercraft_multicast::router::RouterConfig;
 use r2p2::Address;
-use r2p2::client::ClientConfig;
+use r2p2::client::{ActsFor, ClientConfig};
 use r2p2::wire::{BASE_PACKET_MAX, HEADER_LEN, PAYLOAD_MAX};
 use r2p2_udp::{Clock, Provider};
 use serde::{Deserialize, Serialize};
 use toml::Value;
 
 use super::error::ConfigError;
-use super::node_entry::{NODES_MAX, NodeEntry, NodeSection};
+use super::node_entry::{NodeEntry, NodeSection};
 use super::ports::LocalPorts;
 use super::schema::{Section, section};
 use super::sections::{
@@ -33,9 +33,10 @@ use super::sections::{
     TelemetrySection, TimingSection,
 };
 use super::{discovery, unknown_fields};
-use crate::client::{ClientOptions, Frontend};
+use crate::NODES_MAX;
+use crate::client_options::{ClientOptions, Frontend};
 use crate::keys::KeySource;
-use crate::network::{Names, host, resolver};
+use crate::names::{Names, host, resolver};
 use crate::trusted::own_uid;
 
 /// Name of the default key file, which the first process of a local cluster creates.
@@ -50,7 +51,7 @@ section! {
     /// Configuration of a group: its nodes, their addresses and how they work.
     ///
     /// Each field is a field or a table of the configuration file; see the
-    /// [module](super). The default is three nodes on this machine, at the default ports.
+    /// [crate](crate). The default is three nodes on this machine, at the default ports.
     pub struct ClusterConfig as config {
         /// Failures that an acknowledged write survives. With `memory`, a minority of the nodes may
         /// crash. With `os`, all node processes may crash. With `sync`, all machines may lose
@@ -198,6 +199,18 @@ pub enum Threads {
     Two,
 }
 
+impl Threads {
+    /// Whether this setting means two threads on a machine with this number of `cores`.
+    #[doc(hidden)]
+    pub fn are_two(self, cores: usize) -> bool {
+        match self {
+            Self::Auto => cores >= 4,
+            Self::One => false,
+            Self::Two => true,
+        }
+    }
+}
+
 /// Creating, reading and writing a configuration.
 impl ClusterConfig {
     /// Default of [`spin_us`](Self::spin_us).
@@ -261,7 +274,8 @@ impl ClusterConfig {
 
     /// Checks that the host name of `node` has resolved to an address with which the node can
     /// start.
-    pub(crate) fn check_own_name(&self, node: NodeId) -> Result<(), ConfigError> {
+    #[doc(hidden)]
+    pub fn check_own_name(&self, node: NodeId) -> Result<(), ConfigError> {
         if self.names.discovery.is_some() && self.names.nodes.is_empty() {
             return Err(ConfigError::NoIds);
         }
@@ -738,7 +752,8 @@ impl ClusterConfig {
     }
 
     /// Whether internal messages cross a network that other machines can reach.
-    pub(crate) fn leaves_this_machine(&self) -> bool {
+    #[doc(hidden)]
+    pub fn leaves_this_machine(&self) -> bool {
         let peers = self.nodes.iter().any(|entry| {
             !entry.peers.ip().is_loopback() || entry.listen.is_some_and(|listen| !listen.ip().is_loopback())
         });
@@ -839,7 +854,8 @@ impl ClusterConfig {
     }
 
     /// Bytes that encryption and authentication add to each datagram; 0 with `insecure`.
-    pub(crate) fn seal_len(&self) -> usize {
+    #[doc(hidden)]
+    pub fn seal_len(&self) -> usize {
         if self.insecure { 0 } else { r2p2::wire::SEAL_LEN }
     }
 
@@ -886,7 +902,7 @@ impl ClusterConfig {
             trace_one_in: self.telemetry.trace_one_in,
             give_up: Duration::from_millis(self.client.operation_timeout_ms),
             session_expiry: None,
-            acts_for: crate::client::ActsFor::Itself,
+            acts_for: ActsFor::Itself,
             outstanding_max: ClientConfig::default().outstanding_max,
             request_max: self.limits.request_max,
             reply_max: self.limits.reply_max,

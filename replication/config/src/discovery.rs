@@ -11,8 +11,9 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use hovercraft_core::id::NodeId;
 use r2p2::Address;
 
-use super::node_entry::{NODES_MAX, NodeEntry, NodeSection};
-use crate::network::{Names, NodeNames, host, srv};
+use super::node_entry::{NodeEntry, NodeSection};
+use crate::NODES_MAX;
+use crate::names::{Names, NodeNames, host, srv};
 
 /// Looks up the cluster's nodes under `name`, the single DNS name that the configuration gives for
 /// all of them. `names` must contain the same name.
@@ -27,7 +28,7 @@ pub(super) fn nodes(
     let initial = initial_nodes.filter(|_| srv::is_service(name));
     let mut hosts = Vec::new();
     let found: Vec<(u16, Address)> = if let Some(count) = initial {
-        let named = number(&srv::look_up(name)?, count)?;
+        let named = number(&host::look_up_service(name)?, count)?;
         hosts.extend(named.iter().filter_map(|(id, name)| NodeNames::advertised(NodeId(*id), name)));
         named.iter().map(|(id, name)| Ok((*id, host::present(name)?))).collect::<Result<_, String>>()?
     } else {
@@ -68,7 +69,7 @@ fn number(targets: &[String], initial: u16) -> Result<BTreeMap<u16, String>, Str
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::ClusterConfig;
+    use crate::ClusterConfig;
 
     #[test]
     fn nodes_that_see_different_records_agree_on_the_first_members() {

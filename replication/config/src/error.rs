@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use hovercraft_multicast::fan_out::GroupError;
 use r2p2::Address;
 
-use super::node_entry::NODES_MAX;
+use crate::NODES_MAX;
 
 /// Reason why a configuration cannot be used. Most messages name the key, its value and a remedy.
 #[derive(Debug, thiserror::Error)]

@@ -6,10 +6,7 @@ use r2p2::Address;
 use serde::{Deserialize, Deserializer, Serialize, de};
 
 use super::schema::section;
-use crate::network::host;
-
-/// Maximum number of nodes in a group.
-pub const NODES_MAX: usize = 9;
+use crate::names::host;
 
 /// Identity and addresses of one node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -5,10 +5,11 @@ use std::net::{Ipv4Addr, UdpSocket};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use hovercraft_platform::entropy;
 use r2p2::Address;
 
-use super::node_entry::{NODES_MAX, NodeEntry};
-use crate::system::entropy;
+use super::node_entry::NodeEntry;
+use crate::NODES_MAX;
 
 /// Ports and multicast addresses for a cluster whose nodes all run on one machine.
 #[derive(Clone, PartialEq, Eq, Debug)]

@@ -21,7 +21,7 @@ use r2p2_udp::{DATAGRAM_MAX, SocketOptions};
 
 use super::ports::LocalPorts;
 use super::schema::section;
-use crate::network::host;
+use crate::names::host;
 
 /// One hour in milliseconds, the upper bound of most times.
 pub(super) const HOUR_MS: u64 = 3_600_000;
@@ -125,7 +125,8 @@ impl LimitsSection {
     }
 
     /// Size of the cache of the tables in bytes.
-    pub(crate) fn cache_bytes(&self) -> u64 {
+    #[doc(hidden)]
+    pub fn cache_bytes(&self) -> u64 {
         self.share_base() as u64 / 8
     }
 
@@ -137,7 +138,8 @@ impl LimitsSection {
 
     /// The warning for a durable node whose memory is too small for the `settings` of its cluster.
     /// docs/guide/tables.md, "Memory", has the same sum.
-    pub(crate) fn memory_warning(&self, settings: &Settings, has_tables: bool) -> Option<String> {
+    #[doc(hidden)]
+    pub fn memory_warning(&self, settings: &Settings, has_tables: bool) -> Option<String> {
         let Limits { retention, unordered, held, reassembly_bytes_max, snapshots, .. } = self.limits(0, true);
         let queues = retention.bytes_max + unordered.bytes_max + held.bytes_max + 2 * reassembly_bytes_max;
         let SessionLimits { sessions_max, cache_bytes_max, .. } = settings.sessions;

@@ -139,7 +139,8 @@ fn an_invalid_value_is_reported_with_its_line() {
 
 #[test]
 fn errors_in_a_file_name_its_path() {
-    let path = std::env::temp_dir().join(format!("hovercraft-config-{:016x}.toml", crate::system::entropy::draw()));
+    let path =
+        std::env::temp_dir().join(format!("hovercraft-config-{:016x}.toml", hovercraft_platform::entropy::draw()));
     let error = ClusterConfig::load(&path).unwrap_err().to_string();
     assert!(error.contains(path.to_str().unwrap()) && error.contains("start without a configuration file"), "{error}");
     std::fs::write(&path, "gruop = 1").unwrap();

@@ -10,8 +10,8 @@
 //! The program `hovercraft` uses this for all of its processes. Other programs can do the same:
 //!
 //! ```text
-//! hovercraft_runtime::log_output::start();
-//! tracing_subscriber::fmt().with_writer(hovercraft_runtime::log_output::line).init();
+//! hovercraft_control::log_output::start();
+//! tracing_subscriber::fmt().with_writer(hovercraft_control::log_output::line).init();
 //! ```
 
 use std::backtrace::{Backtrace, BacktraceStatus};
@@ -24,6 +24,7 @@ use std::thread;
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, bounded};
+use hovercraft_runtime::metrics::of_part;
 use r2p2_udp::Clock;
 
 /// Maximum number of lines that wait to be written.
@@ -111,6 +112,11 @@ r2p2::counters! {
 /// Number of lines written and dropped by this process.
 pub fn counters() -> LogCounters {
     LogCounters { lines_written: WRITTEN.load(Ordering::Relaxed), lines_dropped: DROPPED.load(Ordering::Relaxed) }
+}
+
+/// Returns the [`counters`] with the names that they have in status reports.
+pub(crate) fn named_counters() -> Vec<(String, u64)> {
+    of_part("log", counters().iter()).collect()
 }
 
 fn write_all<W: Write + AsRawFd>(lines: &Receiver<Item>, mut output: Output<W>) {

@@ -1,5 +1,8 @@
 //! The needs of the storage on a machine: files, a small database, and background threads.
 //!
+//! `hovercraft-storage` calls these traits. They are defined below it, so that its unit tests can use
+//! `hovercraft-simulated-disk`, which implements them.
+//!
 //! # Contract
 //! A change is visible as soon as its call returns, and survives the end of the process. It
 //! survives a power loss only after a sync:
@@ -22,7 +25,7 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
-use hovercraft_core::storage::{DiskSpace, StorageError};
+use crate::storage::{DiskSpace, StorageError};
 
 /// Size of a memory page in bytes. Everything written to a segment ends at a page boundary.
 pub const PAGE: u64 = 4096;

@@ -37,6 +37,7 @@ pub mod client;
 mod collections;
 pub mod config;
 pub mod consensus;
+pub mod file_system;
 mod flow;
 pub mod id;
 pub mod log;

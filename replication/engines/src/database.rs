@@ -12,9 +12,10 @@ use std::path::{Path, PathBuf};
 use std::thread;
 use std::time::Duration;
 
+use hovercraft_config::trusted;
+use hovercraft_core::file_system::Database;
 use hovercraft_core::storage::{StorageError, io_error};
-use hovercraft_runtime::{entropy, trusted};
-use hovercraft_storage::file_system::Database;
+use hovercraft_platform::entropy;
 use sled::{Config, Db};
 
 /// Name of sled's log file.

@@ -11,10 +11,10 @@ mod tests;
 use std::path::Path;
 use std::sync::Arc;
 
+use hovercraft_core::file_system::Database;
 use hovercraft_core::storage::StorageError;
 use hovercraft_core::table::Engine;
 use hovercraft_runtime::storage::{self, Activity, Engines};
-use hovercraft_storage::file_system::Database;
 
 use self::database::Sled;
 use self::tables::{FILE_BYTES, Lsm};

@@ -12,7 +12,7 @@ use hovercraft_core::snapshot::SnapshotStore;
 use hovercraft_core::start::Identity;
 use hovercraft_core::storage::{Journal, Persist, Storage, Stored, StoredRecord};
 
-use hovercraft_runtime::entropy;
+use hovercraft_platform::entropy;
 use hovercraft_runtime::storage::snapshot_store::FileSnapshotStore;
 use hovercraft_runtime::storage::{DiskStorage, Safety, files, store_config};
 use hovercraft_storage::directory::{self, create_directory, names_in};

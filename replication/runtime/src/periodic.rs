@@ -9,7 +9,7 @@ use crossbeam_channel::{RecvTimeoutError, Sender, bounded};
 /// Handle of a thread that calls a function at regular intervals. Dropping it ends the thread and
 /// waits for that, so that the thread's sockets are closed.
 #[derive(Debug)]
-pub(crate) struct Periodic {
+pub struct Periodic {
     stop: Option<Sender<()>>,
     thread: Option<JoinHandle<()>>,
 }
@@ -18,7 +18,8 @@ impl Periodic {
     /// Time between two calls of the thread's function.
     pub(crate) const INTERVAL: Duration = Duration::from_millis(250);
 
-    pub(crate) fn spawn(name: String, mut look: impl FnMut() + Send + 'static) -> io::Result<Self> {
+    /// Starts a thread that calls `look` immediately, and then four times a second.
+    pub fn spawn(name: String, mut look: impl FnMut() + Send + 'static) -> io::Result<Self> {
         let (stop, is_stopped) = bounded(0);
         let thread = thread::Builder::new().name(name).spawn(move || {
             look();
@@ -31,7 +32,7 @@ impl Periodic {
 
     /// Makes dropping this handle return without waiting for the thread, which a name server can
     /// block for seconds.
-    pub(crate) fn detached(mut self) -> Self {
+    pub fn detached(mut self) -> Self {
         self.thread = None;
         self
     }

@@ -3,11 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
+use hovercraft_core::file_system;
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-use super::Loss;
-use hovercraft_storage::file_system;
+use super::faults::Loss;
 
 const PAGE: usize = file_system::PAGE as usize;
 /// Number of bytes that a disk writes either completely or not at all.

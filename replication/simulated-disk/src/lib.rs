@@ -1,4 +1,4 @@
-//! A file system in memory that keeps only the promises of [`file_system`](hovercraft_storage::file_system).
+//! A file system in memory that keeps only the promises of [`file_system`](hovercraft_core::file_system).
 //!
 //! One process at a time uses a [`SimulatedDisk`], and a seed decides everything that happens to it.
 //!
@@ -12,9 +12,14 @@
 //!
 //! A [`Trap`] strikes between any two changes, or within a write. A background job runs when its
 //! owner waits for it, before a random change of its owner, or when the test says so.
+//!
+//! The simulator and the unit tests of `hovercraft-storage` use this crate. A feature of that crate
+//! would not do, because turning it on would rebuild the storage and everything above it.
+
+#![forbid(unsafe_code)]
 
 mod contents;
-mod engine;
+mod faults;
 mod machine;
 mod process;
 #[cfg(test)]
@@ -24,45 +29,13 @@ mod tree;
 use std::path::Path;
 use std::sync::Arc;
 
-pub use engine::{ReadFault, table_files};
+pub use faults::{Fault, Loss, Trap};
 
-use hovercraft_storage::file_system::Files;
+use hovercraft_core::file_system::Files;
 use machine::Shared;
 use process::Process;
 
-/// The part of the unsynced changes that a power loss destroys.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Loss {
-    /// All unsynced changes are lost, except those that the operating system has already written
-    /// back.
-    Everything,
-    /// A random part of the unsynced changes is lost.
-    Random,
-}
-
-/// A condition of a disk that lasts until it is repaired.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Fault {
-    /// No file can be created or grow by a page.
-    Full,
-    /// No write succeeds for lack of space, as on a file system that never overwrites in place.
-    FullForAllWrites,
-    /// Every change and every sync fails.
-    Broken,
-}
-
-/// A one-time fault that affects a single change of the files. Syncs count as changes.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Trap {
-    /// The process dies. This call and all its later ones fail.
-    Crash,
-    /// The change fails for lack of space.
-    NoSpace,
-    /// The next sync of a file fails.
-    FailedSync,
-}
-
-/// A simulated disk with its file system. See the [module](self). A clone is the same disk.
+/// A simulated disk with its file system. See the [crate](crate). A clone is the same disk.
 #[derive(Clone, Debug)]
 pub struct SimulatedDisk(Shared);
 

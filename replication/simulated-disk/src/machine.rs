@@ -4,13 +4,13 @@ use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, ErrorKind};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
+use hovercraft_core::file_system::{Background, PAGE};
 use hovercraft_core::storage::DiskSpace;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
+use super::faults::{Fault, Loss, Trap};
 use super::tree::{Inode, Tree};
-use super::{Fault, Loss, Trap};
-use hovercraft_storage::file_system::{Background, PAGE};
 
 /// A handle of a [`Machine`].
 #[derive(Clone, Debug)]

@@ -1,4 +1,4 @@
-//! The traits of [`file_system`](hovercraft_storage::file_system) for one process on a simulated disk.
+//! The traits of [`file_system`](hovercraft_core::file_system) for one process on a simulated disk.
 
 use std::fmt::Debug;
 use std::io::{self, ErrorKind};
@@ -6,12 +6,12 @@ use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
 
+use hovercraft_core::file_system::{Access, Background, Database, File, FileSystem, Kind};
 use hovercraft_core::storage::{DiskSpace, StorageError, io_error};
 
 use super::contents::{Contents, Values};
 use super::machine::{Change, Machine, Shared};
 use super::tree::{Inode, Item};
-use hovercraft_storage::file_system::{Access, Background, Database, File, FileSystem, Kind};
 
 /// Name of the file of a database in its directory.
 const DATABASE_FILE: &str = "db";

@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
 
+use hovercraft_core::file_system::{Access, File};
+
 use super::*;
-use hovercraft_storage::file_system::{Access, File};
 
 fn create(disk: &SimulatedDisk, name: &str, bytes: &[u8]) -> Box<dyn File> {
     let file = disk.files().open(Path::new(name), Access::Write).unwrap();

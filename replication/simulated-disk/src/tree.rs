@@ -8,8 +8,8 @@ use std::path::{Component, Path};
 use rand::Rng;
 use rand::rngs::SmallRng;
 
-use super::Loss;
 use super::contents::{Contents, Values};
+use super::faults::Loss;
 
 /// Number of a file, directory or database. It stays the same when the name changes.
 pub(super) type Inode = u64;

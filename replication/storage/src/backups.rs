@@ -5,6 +5,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use hovercraft_core::file_system::{Access, Files};
 use hovercraft_core::id::ClusterId;
 use hovercraft_core::node::cluster_of_snapshot;
 use hovercraft_core::snapshot::{SnapshotInfo, SnapshotStore as _};
@@ -13,7 +14,6 @@ use hovercraft_core::storage::{StorageError, io_error};
 use serde::{Deserialize, Serialize};
 
 use crate::directory::parent;
-use crate::file_system::{Access, Files};
 use crate::snapshot_store::FileSnapshotStore;
 
 /// Maximum length in bytes of a label, the file that describes a backup.

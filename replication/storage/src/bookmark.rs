@@ -17,10 +17,10 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use bytes::{Buf, BufMut, Bytes};
+use hovercraft_core::file_system::{Access, Files};
 use hovercraft_core::id::LogIndex;
 
 use crate::codec::{self, Payload};
-use crate::file_system::{Access, Files};
 use crate::index::{Extent, Point};
 use crate::record::{SegmentHeader, VERSION};
 

@@ -3,11 +3,11 @@
 use std::hash::Hasher;
 use std::path::Path;
 
+use hovercraft_core::file_system::Files;
 use hovercraft_core::storage::DiskSpace;
 use siphasher::sip::SipHasher13;
 
 use crate::Safety;
-use crate::file_system::Files;
 
 /// Size at which a segment is full, in bytes.
 pub const SEGMENT_BYTES: u64 = 64 << 20;

@@ -4,10 +4,10 @@ use std::io;
 use std::ops::Range;
 use std::path::Path;
 
+use hovercraft_core::file_system::{Access, File, Files, PAGE};
 use hovercraft_core::storage::{StorageError, io_error};
 
 use super::directory::segment_path;
-use super::file_system::{Access, File, Files, PAGE};
 use super::record::{ALIGNMENT, RECORD_HEADER_LEN, Record, SEGMENT_HEADER_LEN};
 
 /// Minimum number of bytes that are read from the file at a time.

@@ -4,10 +4,10 @@ use std::fmt::Debug;
 use std::io;
 use std::path::{Path, PathBuf};
 
+use hovercraft_core::file_system::{Files, Kind};
 use hovercraft_core::storage::{StorageError, io_error};
 
 use super::Safety;
-use super::file_system::{Files, Kind};
 
 /// Subdirectory of a node's snapshots in its data directory.
 pub const SNAPSHOTS: &str = "snapshots";

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-use crate::file_system::{Access, Files};
+use hovercraft_core::file_system::{Access, Files};
 
 /// A file that a test changes behind the back of its owner.
 #[derive(Debug)]

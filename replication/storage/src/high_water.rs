@@ -7,8 +7,9 @@
 
 use std::io;
 
+use hovercraft_core::file_system::{File, PAGE};
+
 use super::config::derive;
-use super::file_system::{File, PAGE};
 
 /// Maintains the high-water mark of a segment that is written with syncs: an offset beyond which no
 /// record was ever written.

@@ -2,8 +2,8 @@
 //!
 //! This crate decides what is written, in which order, and when it is synced. It performs no I/O,
 //! reads no clock, starts no thread and draws no random number. Its caller provides a
-//! [`FileSystem`](file_system::FileSystem) and a seed. The runtime provides the file system of the
-//! operating system. Tests and the simulator provide a simulated one.
+//! [`FileSystem`](hovercraft_core::file_system::FileSystem) and a seed. The runtime provides the file
+//! system of the operating system. Tests and the simulator provide a simulated one.
 
 #![forbid(unsafe_code)]
 
@@ -25,9 +25,6 @@ macro_rules! mutated {
     };
 }
 
-#[cfg(test)]
-extern crate self as hovercraft_storage;
-
 pub mod backups;
 mod bookmark;
 mod codec;
@@ -35,7 +32,6 @@ mod config;
 mod contents;
 mod cursor;
 pub mod directory;
-pub mod file_system;
 #[cfg(test)]
 mod fixture;
 pub mod group_commit;
@@ -50,10 +46,6 @@ pub mod restore;
 mod safety;
 mod segment;
 pub mod snapshot_store;
-// A link to the simulator's file system. The simulator depends on this crate, so the unit tests compile
-// that module themselves, with the traits of their own build.
-#[cfg(test)]
-pub mod simulated;
 pub mod space;
 pub mod store;
 pub mod tables;

@@ -11,11 +11,11 @@ use std::path::Path;
 use std::sync::Arc;
 
 use bytes::{Buf, BufMut, Bytes};
+use hovercraft_core::file_system::{Database, Files};
 use hovercraft_core::start::Identity;
 use hovercraft_core::storage::StorageError;
 
 use super::codec::Payload;
-use super::file_system::{Database, Files};
 use super::identity;
 use super::{Safety, codec, record};
 

@@ -7,6 +7,7 @@
 use std::ops::Range;
 use std::path::PathBuf;
 
+use hovercraft_core::file_system::Files;
 use hovercraft_core::id::LogIndex;
 use hovercraft_core::log::entry::ENTRY_LEN;
 use hovercraft_core::storage::journal::SCRUB_STEP_BYTES;
@@ -14,7 +15,6 @@ use hovercraft_core::storage::{HardState, Journal, Persist, StorageError, Stored
 
 use super::cursor::Cursor;
 use super::directory::segment_path;
-use super::file_system::Files;
 use super::index::{Extent, Index, POINT_EVERY, Span};
 use super::record::{RECORD_HEADER_LEN, Record, SEGMENT_HEADER_LEN, SegmentHeader};
 

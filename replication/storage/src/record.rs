@@ -221,8 +221,8 @@ mod tests {
     use crate::codec::tests::batches;
     use crate::cursor::Cursor;
     use crate::directory::segment_path;
-    use crate::file_system::Access;
-    use crate::simulated::SimulatedDisk;
+    use hovercraft_core::file_system::Access;
+    use hovercraft_simulated_disk::SimulatedDisk;
 
     fn header() -> SegmentHeader {
         SegmentHeader { number: 3, first: 40, boot_id: 0x0102_0304_0506_0708, salt: 99 }

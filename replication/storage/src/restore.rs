@@ -3,6 +3,7 @@
 use std::io::{self, Read as _, Write};
 use std::path::Path;
 
+use hovercraft_core::file_system::Files;
 use hovercraft_core::id::{ClusterId, GroupId, MemberId, NodeId, Term};
 use hovercraft_core::membership::Membership;
 use hovercraft_core::service::SnapshotView;
@@ -13,7 +14,6 @@ use hovercraft_core::storage::{HardState, Persist, StorageError};
 use hovercraft_core::table::{EngineFiles, Store, has_tables};
 
 use crate::directory::SNAPSHOTS;
-use crate::file_system::Files;
 use crate::snapshot_store::FileSnapshotStore;
 use crate::{DiskStorage, StoreConfig};
 
@@ -120,7 +120,7 @@ mod tests {
     use super::*;
     use crate::Safety;
     use crate::backups::Backup;
-    use crate::simulated::{Loss, SimulatedDisk, Trap};
+    use hovercraft_simulated_disk::{Loss, SimulatedDisk, Trap};
 
     const N1: MemberId = MemberId::new(NodeId(1), Incarnation(1));
     const STATE: [u8; 2 * CHUNK_LEN] = [7; 2 * CHUNK_LEN];

@@ -18,10 +18,10 @@
 use std::io;
 use std::path::Path;
 
+use hovercraft_core::file_system::{Access, File, PAGE};
 use hovercraft_core::storage::{StorageError, io_error};
 
 use super::codec::Payload;
-use super::file_system::{Access, File, PAGE};
 use super::high_water::{self, HighWater};
 use super::record::{self, SegmentHeader};
 use super::{Safety, StoreConfig};

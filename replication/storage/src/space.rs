@@ -5,6 +5,7 @@
 
 use std::path::Path;
 
+use hovercraft_core::file_system::{Access, Files};
 use hovercraft_core::snapshot::SnapshotStore;
 use hovercraft_core::storage::{Persist, StorageError, Stored};
 use hovercraft_core::table::Store;
@@ -12,7 +13,6 @@ use hovercraft_core::table::Store;
 use crate::DiskStorage;
 use crate::config::derive;
 use crate::directory::{remove_file, spare_path};
-use crate::file_system::{Access, Files};
 
 const BALLAST: &str = "ballast";
 /// Size of the ballast, unless half of the floor is less. It suffices to open the manifest and to

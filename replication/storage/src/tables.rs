@@ -5,11 +5,11 @@ use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use hovercraft_core::file_system::Files;
 use hovercraft_core::storage::{StorageError, io_error};
 use hovercraft_core::table::{Engine, EngineFiles};
 
 use crate::directory::{names_in, remove_file};
-use crate::file_system::Files;
 
 /// End of the name of a file of tables. A number precedes it.
 pub const SUFFIX: &str = ".tables";

@@ -4,7 +4,7 @@ use std::sync::mpsc::{Receiver, sync_channel};
 
 use hovercraft_core::storage::{StorageError, io_error};
 
-use crate::file_system::{Background, Files};
+use hovercraft_core::file_system::{Background, Files};
 
 /// A background job that runs concurrently with the writes to a node's on-disk store, and yields a
 /// `T`.

@@ -4,7 +4,7 @@ use std::fmt;
 use std::ops::Range;
 use std::time::Duration;
 
-use crate::file_system::Trap;
+use hovercraft_core::file_system::Access;
 use hovercraft_core::message::{AppendAck, Envelope, Message};
 use hovercraft_core::snapshot::{MemorySnapshotStore, Opened, SnapshotStoreEvent};
 use hovercraft_core::start::{Data, Identity};
@@ -12,7 +12,7 @@ use hovercraft_core::storage::{DiskSpace, Journal, MemoryJournal, Persist, Stora
 use hovercraft_core::table::DurableSnapshotStore;
 use hovercraft_core::table::load_newest;
 use hovercraft_core::{Destination, LogIndex, Membership, Node, NodeId, Term};
-use hovercraft_storage::file_system::Access;
+use hovercraft_simulated_disk::Trap;
 use r2p2::Instant;
 use rand::Rng;
 use rand::rngs::SmallRng;

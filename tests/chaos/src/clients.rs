@@ -7,8 +7,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use hovercraft_commands::checked::{CheckedLoad, Clients, Plan, Progress};
+use hovercraft_config::ClientOptions;
 use hovercraft_kv::checked::{Load, Mix, Shares};
-use hovercraft_runtime::client::ClientOptions;
 use r2p2_udp::Clock;
 use rand::Rng;
 use simulator::streams::stream;

@@ -6,7 +6,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 
-use hovercraft_runtime::config::ClusterConfig;
+use hovercraft_config::ClusterConfig;
 use r2p2::Instant;
 
 use super::process::Process;

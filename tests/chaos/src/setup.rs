@@ -3,8 +3,8 @@
 use std::net::Ipv4Addr;
 use std::path::Path;
 
+use hovercraft_config::{ClusterConfig, Durability, FanOut, GatewaySection, LocalPorts, NodeEntry};
 use hovercraft_core::Mode;
-use hovercraft_runtime::config::{ClusterConfig, Durability, FanOut, GatewaySection, LocalPorts, NodeEntry};
 use r2p2::Address;
 use r2p2_udp::Provider;
 use rand::Rng;
@@ -175,11 +175,8 @@ impl Setup {
             address: Address::new(address(Host::Gateway), PORT),
             ..GatewaySection::default()
         });
-        config.threads = if self.two_threads {
-            hovercraft_runtime::config::Threads::Two
-        } else {
-            hovercraft_runtime::config::Threads::One
-        };
+        config.threads =
+            if self.two_threads { hovercraft_config::Threads::Two } else { hovercraft_config::Threads::One };
         config.client.direct_reads = self.direct_reads;
         config.interface = INTERFACE.to_owned();
         config.key_file = Some(directory.join(KEY_NAME));

@@ -6,8 +6,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
+use hovercraft_config::ClientOptions;
+use hovercraft_control::admin::Operator;
 use hovercraft_core::admin::MembersReport;
-use hovercraft_runtime::client::{ClientOptions, Operator};
 
 /// Interval between two queries.
 const WATCH: Duration = Duration::from_millis(50);

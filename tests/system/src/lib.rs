@@ -20,8 +20,8 @@ use std::time::Duration;
 
 pub use hovercraft_commands::processes::Process;
 use hovercraft_commands::processes::Role;
+use hovercraft_config::{ClusterConfig, FanOut, LocalPorts};
 use hovercraft_multicast::fan_out::{Group, Interface, PROBE_TIMEOUT};
-use hovercraft_runtime::config::{ClusterConfig, FanOut, LocalPorts};
 use r2p2::{Address, Instant};
 use r2p2_udp::Clock;
 use serde_json::Value;

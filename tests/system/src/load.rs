@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use hovercraft_cli::kv::checked;
 use hovercraft_commands::checked::{CheckedLoad, Clients, Plan, Progress, Record};
-use hovercraft_runtime::client::ClientOptions;
+use hovercraft_config::ClientOptions;
 use r2p2_udp::Clock;
 
 use crate::until;

@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use hovercraft_commands::processes::{Process, Role, wrapped};
+use hovercraft_config::ClusterConfig;
+use hovercraft_config::keys::create_cluster;
 use hovercraft_core::NodeId;
-use hovercraft_runtime::config::ClusterConfig;
-use hovercraft_runtime::keys::create_cluster;
 use serde_json::Value;
 
 use crate::{Finished, fresh_directory, items, program, run, run_cluster, status_of, until};

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use hovercraft_runtime::config::Durability;
+use hovercraft_config::Durability;
 use system_tests::{Scratch, Up, run, unicast_config};
 
 /// Writes the configuration of a durable cluster with this number of nodes, on other ports and with

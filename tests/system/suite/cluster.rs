@@ -1,6 +1,6 @@
 //! Clusters as a user runs them, with `up`, `kv`, `status` and kill -9.
 
-use hovercraft_runtime::config::FanOut;
+use hovercraft_config::FanOut;
 use system_tests::{Process, Up, alive, counter, fresh_directory, items, run, run_in, signal, until};
 
 /// Runs every `kv` command against a cluster of `nodes` nodes.

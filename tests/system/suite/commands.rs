@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use hovercraft_runtime::config::{ClusterConfig, Durability};
+use hovercraft_config::{ClusterConfig, Durability};
 use system_tests::nodes::{Nodes, number};
 use system_tests::{Finished, Up, items, run, run_with_input, unicast_config};
 

@@ -3,7 +3,7 @@
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 
-use hovercraft_runtime::config::{ClusterConfig, Durability};
+use hovercraft_config::{ClusterConfig, Durability};
 use system_tests::load::Load;
 use system_tests::nodes::Nodes;
 use system_tests::{Process, Scratch, Up, items, run, signal, unicast_config, until};

@@ -7,7 +7,7 @@ use std::net::TcpStream;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use hovercraft_runtime::config::{ClusterConfig, Durability};
+use hovercraft_config::{ClusterConfig, Durability};
 use system_tests::nodes::Nodes;
 use system_tests::{Process, Scratch, Up, local_config, program, signal, unicast_config, until};
 

@@ -4,7 +4,7 @@ use std::fs;
 use std::net::UdpSocket;
 use std::path::PathBuf;
 
-use hovercraft_runtime::config::ClusterConfig;
+use hovercraft_config::ClusterConfig;
 use system_tests::{Finished, Up, fresh_directory, local_config, run, run_in, signal};
 
 /// A directory with a configuration file. It is removed when dropped.
@@ -87,7 +87,7 @@ fn an_unknown_interface_is_named() {
 fn a_port_in_use_is_named() {
     let mut taken = None;
     let config = Configured::new(|config| {
-        config.fan_out = hovercraft_runtime::config::FanOut::Unicast;
+        config.fan_out = hovercraft_config::FanOut::Unicast;
         taken = Some(UdpSocket::bind(config.nodes[1].requests).expect("the port is free"));
     });
     let finished = config.node("2");

@@ -5,8 +5,8 @@ use std::fs;
 use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 
+use hovercraft_config::{ClusterConfig, Durability};
 use hovercraft_core::storage::DiskSpace;
-use hovercraft_runtime::config::{ClusterConfig, Durability};
 use lab::fuzz::with_seeds;
 use rand::rngs::SmallRng;
 use rand::seq::IteratorRandom as _;

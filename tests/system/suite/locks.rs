@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::{Child, Command, Stdio};
 
-use hovercraft_runtime::config::Durability;
+use hovercraft_config::Durability;
 use rand::Rng;
 use simulator::streams::stream;
 use system_tests::nodes::Nodes;

@@ -2,7 +2,7 @@
 
 use std::ffi::OsStr;
 
-use hovercraft_runtime::config::{Durability, FanOut};
+use hovercraft_config::{Durability, FanOut};
 use serde_json::Value;
 use system_tests::nodes::Nodes;
 use system_tests::{Process, Up, fresh_directory, items, local_config, run, unicast_config, until};

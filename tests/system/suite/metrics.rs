@@ -4,9 +4,9 @@ use std::io::{self, Read, Write};
 use std::net::{Ipv4Addr, TcpListener, TcpStream};
 use std::process::{Command, Stdio};
 
+use hovercraft_config::{ClusterConfig, FanOut, GatewaySection, LocalPorts};
+use hovercraft_control::roles;
 use hovercraft_core::Mode;
-use hovercraft_runtime::config::{ClusterConfig, FanOut, GatewaySection, LocalPorts};
-use hovercraft_runtime::roles;
 use r2p2::Address;
 use serde_json::Value;
 use system_tests::nodes::Nodes;

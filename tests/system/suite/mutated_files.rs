@@ -7,13 +7,13 @@ use std::io::Read;
 use std::path::{Path, PathBuf};
 
 use hovercraft_cli::kv::Kv;
+use hovercraft_config::ClusterConfig;
+use hovercraft_config::keys::Keys;
+use hovercraft_control::node::restore;
 use hovercraft_core::applier::{Applier, ApplierConfig};
 use hovercraft_core::snapshot::SnapshotStore;
 use hovercraft_core::storage::Storage;
 use hovercraft_core::{GroupId, NodeId};
-use hovercraft_runtime::config::ClusterConfig;
-use hovercraft_runtime::keys::Keys;
-use hovercraft_runtime::node::restore;
 use hovercraft_runtime::storage::snapshot_store::FileSnapshotStore;
 use hovercraft_runtime::storage::{DiskStorage, Safety, files, store_config};
 use lab::fuzz::{mutate, with_seeds};

@@ -11,7 +11,7 @@ use std::process::Command;
 use std::sync::mpsc::{self, Receiver};
 use std::{fs, thread};
 
-use hovercraft_runtime::config::{ClusterConfig, Durability, Threads};
+use hovercraft_config::{ClusterConfig, Durability, Threads};
 use serde_json::Value;
 use system_tests::nodes::Nodes;
 use system_tests::{HANG, items, program, unicast_config, until};

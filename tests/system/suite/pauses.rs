@@ -3,9 +3,9 @@
 use std::time::Duration;
 
 use hovercraft_cli::kv::{Request, Response};
+use hovercraft_config::FanOut;
 use hovercraft_core::{Mode, NodeId};
 use hovercraft_runtime::client::{Client, Kind, Outcome, PipelinedClient};
-use hovercraft_runtime::config::FanOut;
 use system_tests::nodes::Nodes;
 use system_tests::{items, local_config, until};
 

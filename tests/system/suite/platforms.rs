@@ -4,8 +4,8 @@ use std::ffi::OsString;
 use std::fs;
 use std::process::Command;
 
+use hovercraft_config::{ClusterConfig, Durability};
 use hovercraft_platform::FALLBACKS;
-use hovercraft_runtime::config::{ClusterConfig, Durability};
 use prerequisites::{require, runs};
 use system_tests::nodes::Nodes;
 use system_tests::{Finished, finish, local_config, program, run, until};

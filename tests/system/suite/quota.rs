@@ -4,8 +4,8 @@ use std::process::Command;
 use std::time::Duration;
 
 use hovercraft::client::{Client, Kind, NotExecuted, OVER_QUOTA, Outcome, PipelinedClient};
+use hovercraft_config::Durability;
 use hovercraft_core::storage::DiskSpace;
-use hovercraft_runtime::config::Durability;
 use lab::blobs::{Blobs, Request};
 use system_tests::disks::Disks;
 use system_tests::nodes::Nodes;

@@ -1,9 +1,9 @@
 //! All nodes of a cluster are replaced one after the other, under load from clients that initially
 //! know only the old nodes (protocol.md §7.6). No operation may fail.
 
+use hovercraft_config::{ClusterConfig, FanOut, GatewaySection, LocalPorts};
+use hovercraft_control::{admin, roles};
 use hovercraft_core::Mode;
-use hovercraft_runtime::config::{ClusterConfig, FanOut, GatewaySection, LocalPorts};
-use hovercraft_runtime::{client, roles};
 use system_tests::load::Load;
 use system_tests::nodes::{Nodes, number};
 use system_tests::{items, local_config, multicast_works, until};
@@ -68,7 +68,7 @@ fn replace_all_nodes(change: impl FnOnce(&mut ClusterConfig)) {
     assert_eq!(Some(epoch), members["epoch"].as_u64(), "every client knows the latest membership");
     if let Some(gateway) = gateway {
         until("the gateway knows the latest membership and has no request in flight", || {
-            let status = client::role_status(&options, gateway.address()).expect("the gateway answers");
+            let status = admin::role_status(&options, gateway.address()).expect("the gateway answers");
             (status.value("gateway.membership_epoch"), status.value("gateway.in_flight_requests")) == (epoch, 0)
         });
     }

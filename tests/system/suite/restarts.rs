@@ -1,7 +1,7 @@
 //! Nodes without data: they wait until their cluster adds them, or an operator begins one (protocol.md §7.5).
 
+use hovercraft_config::ClusterConfig;
 use hovercraft_core::config::Mode;
-use hovercraft_runtime::config::ClusterConfig;
 use system_tests::nodes::Nodes;
 use system_tests::{Scratch, run, unicast_config, until};
 

@@ -1,9 +1,9 @@
 //! Rolling restarts under load, as for an upgrade. No operation may fail, and the history must be
 //! linearizable.
 
+use hovercraft_config::ClientOptions;
+use hovercraft_config::{ClusterConfig, Durability};
 use hovercraft_core::Mode;
-use hovercraft_runtime::client::ClientOptions;
-use hovercraft_runtime::config::{ClusterConfig, Durability};
 use system_tests::load::Load;
 use system_tests::nodes::Nodes;
 use system_tests::{items, unicast_config};

@@ -9,11 +9,11 @@ use std::{env, fs};
 
 use bytes::Bytes;
 use hovercraft::command::from_hex;
+use hovercraft_config::keys::{KeySource, Keys};
+use hovercraft_config::{ClusterConfig, Durability};
 use hovercraft_core::admin::{AdminMessage, AdminReply};
 use hovercraft_core::message::Message;
 use hovercraft_multicast::message::{MessageError, VERSION};
-use hovercraft_runtime::config::{ClusterConfig, Durability};
-use hovercraft_runtime::keys::{KeySource, Keys};
 use r2p2::Address;
 use r2p2::wire::{Header, Packet};
 use r2p2_seal::{PacketProtector, ProtectorConfig, SocketRole};

@@ -3,7 +3,7 @@
 use std::fs;
 use std::process::Command;
 
-use hovercraft_runtime::config::{ClusterConfig, Durability, FanOut};
+use hovercraft_config::{ClusterConfig, Durability, FanOut};
 use system_tests::nodes::Nodes;
 use system_tests::{local_config, run, until};
 

@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 
-use hovercraft_runtime::config::Durability;
+use hovercraft_config::Durability;
 use system_tests::load::Load;
 use system_tests::nodes::Nodes;
 use system_tests::{Finished, run, unicast_config, until};

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use hovercraft::config::ReplierChoice;
-use hovercraft_runtime::config::{ClusterConfig, Durability};
+use hovercraft_config::{ClusterConfig, Durability};
 use serde_json::{Value, json};
 use system_tests::nodes::Nodes;
 use system_tests::{Finished, Scratch, book, counter, finish, items, program, unicast_config, until};

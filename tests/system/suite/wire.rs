@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_cli::kv::{Request, Response};
+use hovercraft_config::ClusterConfig;
 use hovercraft_multicast::fan_out::TTL_DEFAULT;
-use hovercraft_runtime::config::ClusterConfig;
 use r2p2::Address;
 use system_tests::{HANG, Up, counter, fresh_directory, local_config, multicast_works, until};
 

@@ -10,8 +10,8 @@ pub fn draw() -> u64 {
 }
 
 /// Returns 32 unpredictable random bytes.
-pub(crate) fn secret() -> [u8; 32] {
-    hovercraft_platform::machine::random_bytes()
+pub fn secret() -> [u8; 32] {
+    crate::machine::random_bytes()
 }
 
 #[cfg(test)]

@@ -20,6 +20,7 @@ macro_rules! prefer_linux {
 }
 
 pub mod child;
+pub mod entropy;
 pub mod file;
 #[cfg(target_os = "linux")]
 mod linux;

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use hovercraft::command::{Failure, say};
-use hovercraft_runtime::trusted;
+use hovercraft_config::trusted;
 
 /// The files of a new project, as (path, contents). The templates form a project named `book`,
 /// which the system tests build and use.

@@ -11,7 +11,7 @@ use hovercraft::Instant;
 use hovercraft::client::{ClientOptions, Event, Kind, LastError, NotExecuted, Outcome, PipelinedClient, Ticket};
 use hovercraft::config::Address;
 use hovercraft::service::encode;
-use hovercraft_runtime::keys::KeySource;
+use hovercraft_config::keys::KeySource;
 use mio::unix::SourceFd;
 use mio::{Interest, Registry, Token};
 
@@ -533,8 +533,8 @@ mod tests {
     fn parts_stay_in_the_link_while_the_client_is_held_back_and_follow_when_it_has_room() {
         let mut config = ClusterConfig::local(1, &LocalPorts::free(1).unwrap());
         (config.insecure, config.fan_out) = (true, FanOut::Unicast);
-        let _node = hovercraft_runtime::node::start(&config, config.nodes[0].node(), "mute", Mute).unwrap();
-        hovercraft_runtime::node::init(&config, Duration::from_secs(60)).unwrap();
+        let _node = hovercraft_control::node::start(&config, config.nodes[0].node(), "mute", Mute).unwrap();
+        hovercraft_control::node::init(&config, Duration::from_secs(60)).unwrap();
         let mut link = Link::open("default", None, &config.client_options(), Origin::default()).unwrap();
         let finish = |link: &mut Link| {
             while !link.waiting.is_empty() || !link.in_flight.is_empty() {

@@ -5,9 +5,9 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use hovercraft::Instant;
-use hovercraft_runtime::file_watch::FileWatch;
-use hovercraft_runtime::keys::{KeySource, KeyWatch};
-use hovercraft_runtime::trusted;
+use hovercraft_config::file_watch::FileWatch;
+use hovercraft_config::keys::{KeySource, KeyWatch};
+use hovercraft_config::trusted;
 use r2p2_seal::{Secret, is_equal};
 
 /// Minimum time between two checks for changes in the file that a password comes from.

@@ -9,8 +9,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use hovercraft::client::ClientOptions;
+use hovercraft_control::admin::{BackupError, Operator};
 use hovercraft_core::snapshot::{CHUNK_LEN, SnapshotStore as _};
-use hovercraft_runtime::client::{BackupError, Operator};
 use hovercraft_runtime::storage::snapshot_store::FileSnapshotStore;
 use hovercraft_runtime::storage::{Safety, files};
 

@@ -11,7 +11,7 @@ use std::sync::OnceLock;
 use std::time::Duration;
 use std::{env, fmt};
 
-use hovercraft_runtime::trusted;
+use hovercraft_config::trusted;
 
 use super::dump::{self, Dump};
 use super::files::{self, Directory};

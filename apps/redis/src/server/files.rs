@@ -10,7 +10,7 @@ use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 
-use hovercraft_runtime::trusted;
+use hovercraft_config::trusted;
 
 /// First part of the name of a node's directory. 16 hexadecimal digits follow.
 const PREFIX: &str = "hovercraft-redis-";

@@ -31,8 +31,8 @@ use std::io::{self, Read};
 use std::sync::Arc;
 use std::time::Duration;
 
+use hovercraft_control::log_output;
 use hovercraft_core::service::stop_node;
-use hovercraft_runtime::log_output;
 
 pub(crate) use batch::{Batch, Replies};
 use child::{Ending, Installation};

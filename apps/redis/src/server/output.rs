@@ -1,7 +1,7 @@
 //! Passes the output of a Redis server process to the node's log.
 //!
 //! A thread drains the server's pipe at all times. It never waits for standard error, because
-//! [`log_output`](hovercraft_runtime::log_output) drops and counts the lines that do not fit into
+//! [`log_output`](hovercraft_control::log_output) drops and counts the lines that do not fit into
 //! its queue. Scripts can write any bytes at any rate, so lines are truncated, escaped and
 //! rate-limited.
 
@@ -12,7 +12,7 @@ use std::thread;
 use std::time::Duration;
 
 use hovercraft::Instant;
-use hovercraft_runtime::log_output;
+use hovercraft_control::log_output;
 use r2p2_udp::Clock;
 
 /// Maximum number of bytes that the node logs of each line of the Redis server's output.

@@ -8,10 +8,11 @@ use hovercraft_commands::local::LocalCluster;
 use hovercraft_commands::output::Failure;
 use hovercraft_commands::processes::{Event, Events, NodeCommand, Process};
 use hovercraft_commands::status::counter;
+use hovercraft_config::ClientOptions;
+use hovercraft_control::admin::{Operator, role_status};
 use hovercraft_core::NodeId;
 use hovercraft_core::membership::MemberRole;
 use hovercraft_core::node::StatusReport;
-use hovercraft_runtime::client::{ClientOptions, Operator, role_status};
 use r2p2::Instant;
 use r2p2_udp::Clock;
 

@@ -8,7 +8,8 @@ use crate::measure::generator::{self, Observer, Options, Target};
 use crate::measure::load::Pace;
 use crate::measure::outage::{Fault, Outage};
 use hovercraft_commands::output::Failure;
-use hovercraft_runtime::client::{Client, ClientOptions};
+use hovercraft_config::ClientOptions;
+use hovercraft_runtime::client::Client;
 use r2p2_udp::Clock;
 use serde::Serialize;
 

@@ -10,8 +10,8 @@ use hovercraft_commands::local::LocalCluster;
 use hovercraft_commands::output::Failure;
 use hovercraft_commands::place::ClusterFiles;
 use hovercraft_commands::processes::NodeCommand;
-use hovercraft_runtime::config::{ClusterConfig, LocalPorts};
-use hovercraft_runtime::keys;
+use hovercraft_config::keys;
+use hovercraft_config::{ClusterConfig, LocalPorts};
 use r2p2::Address;
 
 use super::gains::Measurement;

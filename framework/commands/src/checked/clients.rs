@@ -16,7 +16,8 @@ use std::thread;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_runtime::client::{ClientOptions, Completion, Kind, NotExecuted, Outcome, PipelinedClient, Ticket};
+use hovercraft_config::ClientOptions;
+use hovercraft_runtime::client::{Completion, Kind, NotExecuted, Outcome, PipelinedClient, Ticket};
 use r2p2::{Address, Instant};
 use r2p2_udp::Clock;
 use rand::rngs::SmallRng;

@@ -2,10 +2,10 @@
 
 use std::process::ExitCode;
 
+use hovercraft_config::look_up;
 use hovercraft_core::admin::MembersReport;
 use hovercraft_core::membership::MemberRole;
 use hovercraft_core::{Addresses, NodeId};
-use hovercraft_runtime::config::look_up;
 
 use super::contact::{Contact, Options, name, parse_node};
 use super::members;

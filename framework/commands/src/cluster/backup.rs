@@ -4,10 +4,10 @@ use std::io::IsTerminal;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+use hovercraft_control::admin::{BackupError, Copied};
 use hovercraft_core::NodeId;
 use hovercraft_core::snapshot::SnapshotStore as _;
 use hovercraft_core::storage::StorageError;
-use hovercraft_runtime::client::{BackupError, Copied};
 use hovercraft_runtime::storage::backups::{Backup, latest};
 use hovercraft_runtime::storage::files;
 use hovercraft_runtime::storage::snapshot_store::FileSnapshotStore;

@@ -5,10 +5,10 @@ use std::fmt::Display;
 use std::path::PathBuf;
 use std::time::Duration;
 
+use hovercraft_config::ClusterConfig;
+use hovercraft_control::admin::{Operator, OperatorError};
 use hovercraft_core::admin::RefusalReason;
 use hovercraft_core::{Incarnation, MemberId, NodeId};
-use hovercraft_runtime::client::{Operator, OperatorError};
-use hovercraft_runtime::config::ClusterConfig;
 
 use crate::command::{load_config, within};
 use crate::output::{Failure, say, tell};

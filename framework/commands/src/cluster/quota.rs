@@ -3,9 +3,9 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
+use hovercraft_control::admin::Operator;
 use hovercraft_core::admin::AdminCommand;
 use hovercraft_core::node::QuotaStatus;
-use hovercraft_runtime::client::Operator;
 use serde_json::{Value, json};
 
 use super::contact::{Contact, Options, no_leader};

@@ -3,9 +3,9 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
+use hovercraft_control::admin::OperatorError;
 use hovercraft_core::NodeId;
 use hovercraft_core::node::StatusReport;
-use hovercraft_runtime::client::OperatorError;
 use r2p2_udp::Clock;
 
 use super::contact::{Contact, Options, parse_node};

@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 use std::process::ExitCode;
 
+use hovercraft_config::keys::KeySource;
+use hovercraft_config::{ClusterConfig, Durability};
+use hovercraft_control::node::{self, RestoreNodeError, StoredState};
 use hovercraft_core::NodeId;
-use hovercraft_runtime::config::{ClusterConfig, Durability};
-use hovercraft_runtime::keys::KeySource;
-use hovercraft_runtime::node::{self, RestoreNodeError, StoredState};
 use hovercraft_runtime::storage::backups::{self, Backup};
 use hovercraft_runtime::storage::files;
 use hovercraft_runtime::storage::snapshot_store::FileSnapshotStore;

@@ -3,11 +3,11 @@
 use std::process::ExitCode;
 use std::time::Duration;
 
+use hovercraft_control::admin::OperatorError;
 use hovercraft_core::admin::MembersReport;
 use hovercraft_core::membership::Member;
 use hovercraft_core::node::StatusReport;
 use hovercraft_core::{ClusterId, MemberId};
-use hovercraft_runtime::client::OperatorError;
 use serde_json::{Value, json};
 
 use super::contact::{Contact, Options, name};

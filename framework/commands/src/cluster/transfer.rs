@@ -2,8 +2,8 @@
 
 use std::process::ExitCode;
 
+use hovercraft_control::admin::TransferError;
 use hovercraft_core::NodeId;
-use hovercraft_runtime::client::TransferError;
 use serde_json::json;
 
 use super::contact::{Contact, Options, no_leader, parse_node};

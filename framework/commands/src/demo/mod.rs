@@ -12,7 +12,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hovercraft_runtime::config::FanOut;
+use hovercraft_config::FanOut;
 use r2p2::Instant;
 use r2p2_udp::Clock;
 
@@ -218,7 +218,7 @@ impl<'a> Run<'a> {
         let mut judgement = self.clients.judge(load, history);
         let no_recovery = failover.is_none().then(|| "no operation submitted after the kill was answered".to_owned());
         judgement.reason = judgement.reason.or(errors.into_iter().next()).or(no_recovery);
-        let replies = |entry: &hovercraft_runtime::config::NodeEntry| {
+        let replies = |entry: &hovercraft_config::NodeEntry| {
             let count = |address| replies.get(address).copied().unwrap_or(0);
             Replies { node: entry.id, replies: count(&entry.requests) }
         };
@@ -394,10 +394,9 @@ fn interrupted() -> Failure {
 }
 
 fn copy_logs(cluster: &mut LocalCluster, directory: &std::path::Path) {
-    _ = hovercraft_runtime::trusted::create_directory(directory);
+    _ = hovercraft_config::trusted::create_directory(directory);
     let logs = cluster.files.directory().to_owned();
     for (role, _) in cluster.processes() {
-        _ = std::fs::read(role.log(&logs))
-            .and_then(|log| hovercraft_runtime::trusted::write(&role.log(directory), log));
+        _ = std::fs::read(role.log(&logs)).and_then(|log| hovercraft_config::trusted::write(&role.log(directory), log));
     }
 }

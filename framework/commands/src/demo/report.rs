@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use hovercraft_runtime::trusted;
+use hovercraft_config::trusted;
 use serde::Serialize;
 
 use crate::checked::Judgement;

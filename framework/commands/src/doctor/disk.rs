@@ -4,9 +4,9 @@ use std::io::{self, Write as _};
 use std::path::Path;
 use std::time::Duration;
 
+use hovercraft_config::{ClusterConfig, Durability};
 use hovercraft_core::storage::DiskSpace;
 use hovercraft_platform::file::{create_unnamed, disk_space};
-use hovercraft_runtime::config::{ClusterConfig, Durability};
 use r2p2::Instant;
 use r2p2_udp::Clock;
 

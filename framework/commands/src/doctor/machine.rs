@@ -1,9 +1,9 @@
 //! Checks of the clock and of the limits that the system sets.
 
+use hovercraft_config::{ClusterConfig, Durability};
 use hovercraft_platform::machine;
 use hovercraft_platform::process::{self, Resource};
 use hovercraft_platform::thread::may_be_realtime;
-use hovercraft_runtime::config::{ClusterConfig, Durability};
 
 use crate::health::Finding;
 use crate::health::Severity::{self, Advice, Warning};

@@ -9,9 +9,9 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
+use hovercraft_config::ClusterConfig;
+use hovercraft_config::keys::KeySource;
 use hovercraft_core::NodeId;
-use hovercraft_runtime::config::ClusterConfig;
-use hovercraft_runtime::keys::KeySource;
 use serde_json::json;
 
 use crate::catalog::{Catalog, catalog};

@@ -2,8 +2,8 @@
 
 use std::net::UdpSocket;
 
+use hovercraft_config::{ClusterConfig, FanOut, NodeEntry};
 use hovercraft_multicast::fan_out::Route;
-use hovercraft_runtime::config::{ClusterConfig, FanOut, NodeEntry};
 use r2p2::wire::BASE_PACKET_MAX;
 use r2p2_udp::{BufferSizes, Clock, Provider, Setup, SetupError, SocketOptions};
 

@@ -2,9 +2,10 @@
 
 use std::net::TcpListener;
 
+use hovercraft_config::ClusterConfig;
+use hovercraft_control::node;
 use hovercraft_core::NodeId;
-use hovercraft_runtime::config::ClusterConfig;
-use hovercraft_runtime::node::{self, StartError};
+use hovercraft_runtime::node::StartError;
 
 use crate::any_app::AnyApp;
 use crate::catalog::catalog;

@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use hovercraft_config::ClusterConfig;
 use hovercraft_core::Mode;
 use hovercraft_core::node::{MissingRoom, StatusReport};
 use hovercraft_core::storage::DiskSpace;
-use hovercraft_runtime::config::ClusterConfig;
 use hovercraft_runtime::metrics::telemetry::{STAGES, TOTAL, stage_name};
 
 use super::finding::Finding;

@@ -4,8 +4,9 @@ use std::collections::BTreeMap;
 use std::thread;
 use std::time::Duration;
 
-use hovercraft_runtime::client::{self, ClientOptions, Operator, OperatorError};
-use hovercraft_runtime::config::ClusterConfig;
+use hovercraft_config::ClientOptions;
+use hovercraft_config::ClusterConfig;
+use hovercraft_control::admin::{self, Operator, OperatorError};
 use r2p2::Address;
 use r2p2_udp::wall_time;
 
@@ -101,7 +102,7 @@ impl Observer {
                 .map(|(id, (address, operator))| (*id, scope.spawn(move || ask_node(operator, *address, last))));
             let asked: Vec<_> = asked.collect();
             for (name, address, before) in &mut self.roles {
-                let now = client::role_status(&self.options, *address).ok().map(|status| {
+                let now = admin::role_status(&self.options, *address).ok().map(|status| {
                     let refusals = status.counters.iter().filter(|found| found.name.contains(".requests_refused"));
                     refusals.map(|found| found.value).sum::<u64>()
                 });

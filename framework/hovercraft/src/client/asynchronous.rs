@@ -24,7 +24,8 @@ use tokio::io::unix::AsyncFd;
 use tokio::sync::{Notify, Semaphore, SemaphorePermit, oneshot};
 use tokio::task::AbortHandle;
 
-use hovercraft_runtime::client::{ClientOptions, ConnectError, Connection, LastError, decode_event, decode_reply};
+use hovercraft_config::ClientOptions;
+use hovercraft_runtime::client::{ConnectError, Connection, LastError, decode_event, decode_reply};
 
 /// Maximum size in bytes of the events that wait in a subscription. Further events are only counted
 /// as missed. The limit is large because one retransmitted message can release the client's whole
@@ -94,7 +95,7 @@ impl<S: Interface> AsyncClient<S> {
     /// # Panics
     /// Outside of a tokio runtime, or if the runtime has no I/O or no time.
     pub fn connect(options: &ClientOptions) -> Result<Self, ConnectError> {
-        let connection = Connection::open(&options.with_interface::<S>()?)?;
+        let connection = Connection::open(&options.with_interface::<S>().map_err(ConnectError::Types)?)?;
         Ok(Self { driver: Arc::new(Driver::start(connection)?), interface: PhantomData })
     }
 

@@ -38,10 +38,12 @@ mod asynchronous;
 #[cfg(feature = "tokio")]
 pub use asynchronous::{AsyncClient, Subscription};
 #[doc(inline)]
+pub use hovercraft_config::ClientOptions;
+#[doc(inline)]
 pub use hovercraft_core::applier::OVER_QUOTA;
 #[doc(inline)]
 pub use hovercraft_runtime::client::{
-    ActsFor, Client, ClientOptions, Completion, ConnectError, Event, KeyRefusal, Kind, LastError, NotExecuted, Outcome,
+    ActsFor, Client, Completion, ConnectError, Event, KeyRefusal, Kind, LastError, NotExecuted, Outcome,
     PipelinedClient, SubmitError, Ticket,
 };
 #[doc(inline)]

@@ -3,10 +3,11 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
+use hovercraft_config::ClientOptions;
+use hovercraft_config::{FanOut, Threads};
 use hovercraft_core::Mode;
 use hovercraft_core::node::StatusReport;
-use hovercraft_runtime::client::{Client, ClientOptions, Kind, Outcome};
-use hovercraft_runtime::config::{FanOut, Threads};
+use hovercraft_runtime::client::{Client, Kind, Outcome};
 
 use crate::harness::{Cluster, GUARD, counter, number};
 use crate::ledger::{Gate, Ledger};

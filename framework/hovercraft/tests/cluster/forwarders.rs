@@ -7,15 +7,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use hovercraft_config::ClientOptions;
+use hovercraft_config::{ClusterConfig, FanOut, GatewaySection, LocalPorts, RouterChoice, RouterSection, Threads};
+use hovercraft_control::admin;
+use hovercraft_control::node::RunningNode;
+use hovercraft_control::roles::{self, RoleStartError};
 use hovercraft_core::service::BoxError;
 use hovercraft_core::{Class, Context, Mode, NodeId, QueryContext, Reply, StateMachine};
 use hovercraft_multicast::RoleStatus;
-use hovercraft_runtime::client::{self, Client, ClientOptions, Kind, Outcome, PipelinedClient};
-use hovercraft_runtime::config::{
-    ClusterConfig, FanOut, GatewaySection, LocalPorts, RouterChoice, RouterSection, Threads,
-};
-use hovercraft_runtime::node::RunningNode;
-use hovercraft_runtime::roles::{self, RoleStartError};
+use hovercraft_runtime::client::{Client, Kind, Outcome, PipelinedClient};
 use r2p2::Address;
 use r2p2::message::MessageHead;
 use r2p2::wire::{Extensions, MessageType, Packet, Policy};
@@ -50,7 +50,7 @@ fn operations_pass_the_gateway_and_every_credit_returns() {
         });
         let mut status = RoleStatus::default();
         cluster.until(|| {
-            status = client::role_status(&cluster.options(), gateway.address()).unwrap();
+            status = admin::role_status(&cluster.options(), gateway.address()).unwrap();
             status.value("gateway.in_flight_requests") == 0
         });
         // All requests, and the one that opens the session.
@@ -121,7 +121,7 @@ fn a_router_spreads_requests_over_changing_workers() {
         config.router = Some(RouterSection { address: spare, bound: 1, ..RouterSection::default() });
     });
     let router = roles::router(&cluster.config).unwrap();
-    cluster.until(|| client::role_status(&cluster.options(), router.address()).unwrap().value("router.workers") == 3);
+    cluster.until(|| admin::role_status(&cluster.options(), router.address()).unwrap().value("router.workers") == 3);
     let options = cluster.options();
     let mut client = PipelinedClient::<Bytes>::connect(&options).unwrap();
     let answered = |client: &mut PipelinedClient, count: usize| {
@@ -142,14 +142,14 @@ fn a_router_spreads_requests_over_changing_workers() {
     answered(&mut client, 12);
     answered(&mut client, 288);
     let counters =
-        cluster.config.nodes.iter().flat_map(|node| client::status(&options, NodeId(node.id)).unwrap().counters);
+        cluster.config.nodes.iter().flat_map(|node| admin::status(&options, NodeId(node.id)).unwrap().counters);
     let shares: Vec<u64> = counters.filter(|of| of.name == "applier.writes_applied").map(|of| of.value).collect();
     assert!(shares.iter().all(|share| *share > 0) && shares.iter().sum::<u64>() == 300, "{shares:?}");
     let stopped = cluster.nodes.pop().unwrap();
     stopped.stop();
     stopped.wait().unwrap();
-    cluster.until(|| client::role_status(&options, router.address()).unwrap().value("router.workers") == 2);
-    let left = client::role_status(&options, router.address()).unwrap();
+    cluster.until(|| admin::role_status(&options, router.address()).unwrap().value("router.workers") == 2);
+    let left = admin::role_status(&options, router.address()).unwrap();
     assert_eq!((left.value("router.workers_left"), left.value("router.workers_evicted")), (1, 0));
     answered(&mut client, 100);
 }
@@ -166,7 +166,7 @@ fn one_aggregator_serves_several_groups() {
     });
     let configs = [one.config.clone(), two.config.clone()];
     let aggregator = roles::aggregator(&configs).unwrap();
-    let status = || client::role_status(&one.options(), aggregator.address()).unwrap();
+    let status = || admin::role_status(&one.options(), aggregator.address()).unwrap();
     one.until(|| status().value("aggregator.armed_groups") == 2);
     let before = status().value("aggregator.commits_announced");
     for cluster in [&one, &two] {

@@ -5,12 +5,14 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use hovercraft_config::ClientOptions;
+use hovercraft_config::keys::create_cluster;
+use hovercraft_config::{ClusterConfig, FanOut, LocalPorts, Threads};
+use hovercraft_control::admin::{self, Operator, StatusError};
+use hovercraft_control::node::RunningNode;
 use hovercraft_core::NodeId;
 use hovercraft_core::node::StatusReport;
-use hovercraft_runtime::client::{self, Client, ClientOptions, Operator, Outcome, PipelinedClient, StatusError};
-use hovercraft_runtime::config::{ClusterConfig, FanOut, LocalPorts, Threads};
-use hovercraft_runtime::keys::create_cluster;
-use hovercraft_runtime::node::RunningNode;
+use hovercraft_runtime::client::{Client, Outcome, PipelinedClient};
 use r2p2_udp::Clock;
 
 use crate::ledger::Ledger;
@@ -85,7 +87,7 @@ impl Cluster {
     pub(crate) fn status(&self, node: usize) -> StatusReport {
         let id = NodeId(self.config.nodes[node].id);
         loop {
-            match client::status(&self.options(), id) {
+            match admin::status(&self.options(), id) {
                 // A status takes several packets. If one is lost, the repeated request gets a newer
                 // report, and the client may join packets of both.
                 Err(StatusError::Unreadable { .. }) if self.config.faults.any() => self.guard(),

@@ -4,9 +4,11 @@ use std::net::UdpSocket;
 use std::time::Duration;
 
 use bytes::Bytes;
+use hovercraft_config::ClientOptions;
+use hovercraft_config::{FanOut, Threads};
+use hovercraft_control::admin::Operator;
 use hovercraft_core::Mode;
-use hovercraft_runtime::client::{Client, ClientOptions, Kind, Operator, Outcome};
-use hovercraft_runtime::config::{FanOut, Threads};
+use hovercraft_runtime::client::{Client, Kind, Outcome};
 use hovercraft_runtime::node::NodeError;
 
 use crate::harness::{Cluster, GUARD, counter, number};

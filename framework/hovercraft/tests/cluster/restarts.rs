@@ -3,11 +3,11 @@
 use std::fs;
 use std::time::Duration;
 
+use hovercraft_config::{ClusterConfig, Durability, FanOut, LocalPorts, Threads};
+use hovercraft_control::admin::Operator;
 use hovercraft_core::NodeId;
 use hovercraft_core::admin::AdminCommand;
 use hovercraft_core::node::StatusReport;
-use hovercraft_runtime::client::Operator;
-use hovercraft_runtime::config::{ClusterConfig, Durability, FanOut, LocalPorts, Threads};
 
 use crate::harness::{Cluster, counter, number};
 

@@ -3,10 +3,11 @@
 use std::net::UdpSocket;
 use std::time::Duration;
 
+use hovercraft_config::ClientOptions;
+use hovercraft_config::bind::BindError;
+use hovercraft_config::{ClusterConfig, Durability, FanOut};
+use hovercraft_control::admin::{self, StatusError};
 use hovercraft_core::{Mode, NodeId};
-use hovercraft_runtime::BindError;
-use hovercraft_runtime::client::{self, ClientOptions, StatusError};
-use hovercraft_runtime::config::{ClusterConfig, Durability, FanOut};
 use hovercraft_runtime::node::StartError;
 
 use crate::harness::{Cluster, TempDir, config};
@@ -67,10 +68,10 @@ fn unknown_and_stopped_nodes_are_reported() {
         config.fan_out = FanOut::Unicast;
     });
     let options = ClientOptions { give_up: Duration::from_millis(50), ..cluster.options() };
-    assert!(matches!(client::status(&options, NodeId(9)), Err(StatusError::NoSuchNode { .. })));
+    assert!(matches!(admin::status(&options, NodeId(9)), Err(StatusError::NoSuchNode { .. })));
     let mut cluster = cluster;
     cluster.stop(0);
-    let error = client::status(&options, NodeId(1)).unwrap_err();
+    let error = admin::status(&options, NodeId(1)).unwrap_err();
     assert!(matches!(error, StatusError::NoReply { .. }), "{error}");
     let error = hovercraft::start(&cluster.config, NodeId(2), "ledger", Ledger::default()).unwrap_err();
     assert!(error.to_string().contains("no node n2"), "{error}");

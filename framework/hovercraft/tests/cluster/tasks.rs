@@ -9,8 +9,9 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft::client::AsyncClient;
-use hovercraft_runtime::client::{ClientOptions, Event, NotExecuted, Outcome};
-use hovercraft_runtime::config::{FanOut, Threads};
+use hovercraft_config::ClientOptions;
+use hovercraft_config::{FanOut, Threads};
+use hovercraft_runtime::client::{Event, NotExecuted, Outcome};
 use tokio::runtime::{Builder, Runtime};
 
 use crate::harness::{Cluster, config, counter, number};

@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use hovercraft_config::{ClusterConfig, FanOut, Threads};
+use hovercraft_control::admin::Operator;
 use hovercraft_core::admin::{AdminCommand, Operation};
 use hovercraft_core::service::{Bytewise, Needs, Parallel, ParallelMachine};
-use hovercraft_runtime::client::{Kind, Operator, Outcome, PipelinedClient};
-use hovercraft_runtime::config::{ClusterConfig, FanOut, Threads};
+use hovercraft_runtime::client::{Kind, Outcome, PipelinedClient};
 
 use crate::harness::{Cluster, GUARD, counter, number};
 use crate::ledger::Ledger;

@@ -7,11 +7,11 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use hovercraft_core::snapshot::SnapshotInfo;
+use hovercraft_storage::backups::label_path;
+use hovercraft_storage::snapshot_store::{SNAPSHOT_SUFFIX, file_name};
 use r2p2_seal::{Secret, is_equal};
 
 use super::file::to_hex;
-use crate::storage::backups::label_path;
-use crate::storage::snapshot_store::{SNAPSHOT_SUFFIX, file_name};
 use crate::trusted;
 
 /// Suffix that is appended to the name of a signed file to name its signature file.
@@ -97,7 +97,7 @@ fn snapshots(directory: &Path) -> Result<Vec<PathBuf>, BackupSignatureError> {
     for entry in fs::read_dir(directory).map_err(failed)? {
         let name = entry.map_err(failed)?.file_name();
         let text = name.to_string_lossy();
-        if text.ends_with(SNAPSHOT_SUFFIX) && !crate::storage::is_of_volume(&text) {
+        if text.ends_with(SNAPSHOT_SUFFIX) && !hovercraft_storage::directory::is_of_volume(&text) {
             all.push(directory.join(&name));
         }
     }

@@ -215,7 +215,7 @@ impl KeyFile {
     pub(super) fn write(&self, path: &Path) -> Result<(), KeyError> {
         let unwritable = |source| KeyError::unwritable(path, source);
         // The file appears complete or not at all, so that several processes can try to create it.
-        let new = path.with_extension(format!("new-{:016x}", crate::system::entropy::draw()));
+        let new = path.with_extension(format!("new-{:016x}", hovercraft_platform::entropy::draw()));
         let write = || {
             trusted::check(&new)?;
             let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&new)?;

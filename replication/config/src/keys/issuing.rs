@@ -3,12 +3,12 @@
 use std::path::Path;
 use std::time::Duration;
 
+use hovercraft_platform::entropy;
 use r2p2_seal::{ClientKeys, ClusterSecrets, Key, Rotation, Secret};
 use r2p2_udp::wall_time;
 
 use super::Keys;
 use super::file::{Hex, KeyError, KeyFile, Numbered, NumberedGates, Owner};
-use crate::system::entropy;
 
 /// Creates the key file of a cluster. An existing file is never replaced.
 ///

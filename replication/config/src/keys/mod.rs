@@ -16,6 +16,7 @@ mod backup;
 mod expiry;
 mod file;
 mod issuing;
+mod source;
 #[cfg(test)]
 mod tests;
 mod watch;
@@ -32,80 +33,19 @@ use r2p2_seal::{
 };
 use r2p2_udp::wall_time;
 
-use crate::system::entropy;
-use crate::trusted;
 use expiry::Expiry;
 use file::{Hex, KeyFile, Numbered, Owner};
+use hovercraft_platform::entropy;
 
 pub use backup::BackupSignatureError;
 pub use file::KeyError;
 pub use issuing::{create_aggregator, create_client, create_cluster, create_gateway, rotate};
 pub use r2p2_seal::Rotation;
+pub use source::KeySource;
 pub use watch::KeyWatch;
 
 const AGGREGATED: AggregatedMessages =
     AggregatedMessages { reads: is_for_aggregator, writes: may_come_from_aggregator };
-
-/// Where a process finds its key.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub enum KeySource {
-    /// Nothing is authenticated or encrypted.
-    #[default]
-    Insecure,
-    /// A key file that an administrator has created.
-    File(PathBuf),
-    /// A key file for the processes of this user on this machine. The first process creates it.
-    Own(PathBuf),
-}
-
-impl KeySource {
-    /// Path of the key file. `None` if nothing is to be authenticated.
-    pub fn path(&self) -> Option<&Path> {
-        match self {
-            Self::Insecure => None,
-            Self::File(path) | Self::Own(path) => Some(path),
-        }
-    }
-
-    /// Reads the keys. Returns `None` if nothing is to be authenticated.
-    ///
-    /// # Errors
-    /// Why the key file cannot be used.
-    pub fn load(&self) -> Result<Option<Keys>, KeyError> {
-        match self {
-            Self::Insecure => Ok(None),
-            Self::File(path) => Keys::read(path).map(Some),
-            Self::Own(path) => {
-                let prepared = path.parent().map_or(Ok(()), trusted::create_directory);
-                prepared.map_err(|source| KeyError::unwritable(path, source))?;
-                if !path.exists() {
-                    // If another process has created the file in the meantime, that one counts.
-                    match create_cluster(path) {
-                        Err(KeyError::Unwritable { .. }) if path.exists() => {}
-                        other => other?,
-                    }
-                }
-                Keys::read(path).map(Some)
-            }
-        }
-    }
-
-    /// Like [`load`](Self::load), but changes no file. `None` also if `load` would create the keys.
-    ///
-    /// # Errors
-    /// Why `load` would fail.
-    pub fn peek(&self) -> Result<Option<Keys>, KeyError> {
-        match self {
-            Self::Own(path) if path.symlink_metadata().is_err() => {
-                let directory = crate::storage::parent(path);
-                trusted::rehearse_directory(directory)
-                    .map(|()| None)
-                    .map_err(|source| KeyError::unwritable(path, source))
-            }
-            _ => self.load(),
-        }
-    }
-}
 
 /// The keys that a process has.
 #[derive(Clone, Debug)]
@@ -204,7 +144,7 @@ impl Keys {
     /// Numeric id of the key with which a client encrypts and authenticates its requests. A session
     /// belongs to the key id that has opened it. `None` for the key file of a gateway, router or
     /// aggregator.
-    pub(crate) fn client_number(&self) -> Option<u32> {
+    pub fn client_number(&self) -> Option<u32> {
         self.client.as_ref().map(|client| client.request.name.number())
     }
 
@@ -300,7 +240,7 @@ impl Keys {
 
     /// Derives the secrets that authenticate the TCP connections between members, one for each
     /// generation of the cluster's key that is still accepted. The first is the one in use.
-    pub(crate) fn connections(&self) -> Vec<Secret> {
+    pub fn connections(&self) -> Vec<Secret> {
         self.members().iter().map(|(_, secret)| secret.derive("connections")).collect()
     }
 

@@ -164,7 +164,7 @@ fn a_removed_node_cannot_sign_backups() {
     let path = directory.join("key");
     create_cluster(&path).unwrap();
     let snapshot = SnapshotInfo { id: 1, index: 1, term: 1, len: 5 };
-    fs::write(directory.join(crate::storage::snapshot_store::file_name(&snapshot)), "state").unwrap();
+    fs::write(directory.join(hovercraft_storage::snapshot_store::file_name(&snapshot)), "state").unwrap();
     Keys::read(&path).unwrap().sign_backup(&directory, &snapshot).unwrap();
     for step in [Rotation::Add, Rotation::Use, Rotation::Drop] {
         rotate(&path, step).unwrap();

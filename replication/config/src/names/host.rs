@@ -2,7 +2,7 @@
 //! `node-1:7400`.
 //!
 //! A name server forgets the name of a container that is down, and the other nodes must still
-//! start. So such a name gets a [placeholder] address. When the node appears, it is treated as a
+//! start. So such a name gets a placeholder address. When the node appears, it is treated as a
 //! node that has changed its address.
 
 use std::net::{IpAddr, Ipv6Addr, UdpSocket};
@@ -28,7 +28,7 @@ pub fn look_up(text: &str) -> Result<Address, String> {
 /// Resolves `text`, a host and a port, to one or more addresses. Their order does not depend on the
 /// name server. They are sorted by three criteria: non-loopback first, then IPv4 first, then
 /// addresses of this machine first.
-pub(crate) fn look_up_all(text: &str) -> Result<Vec<Address>, String> {
+pub fn look_up_all(text: &str) -> Result<Vec<Address>, String> {
     if let Ok(address) = text.parse() {
         return Ok(vec![address]);
     }
@@ -41,8 +41,22 @@ pub(crate) fn look_up_all(text: &str) -> Result<Vec<Address>, String> {
     if all.is_empty() { Err(format!("`{text}` has no address")) } else { Ok(all) }
 }
 
+/// Looks up the SRV records of `name`. Returns their targets as `host:port`, sorted, and at least
+/// one.
+pub(crate) fn look_up_service(name: &str) -> Result<Vec<String>, String> {
+    let failed = |why| format!("cannot look up SRV records of `{name}`: {why}; check the name with `dig SRV {name}`");
+    let targets = resolver::look_up(name).map_err(failed)?;
+    prepare(targets.iter());
+    Ok(targets)
+}
+
+/// Starts concurrent DNS look-ups for the host names in `addresses`; see [`resolver::prepare`].
+pub(super) fn prepare<'a>(addresses: impl Iterator<Item = &'a String>) {
+    resolver::prepare(addresses.filter(|text| is_name(text)).filter_map(|text| Some(split(text).ok()?.0)));
+}
+
 /// Whether `ip` is an address of this machine.
-pub(crate) fn is_local(ip: IpAddr) -> bool {
+pub fn is_local(ip: IpAddr) -> bool {
     UdpSocket::bind((ip, 0)).is_ok()
 }
 

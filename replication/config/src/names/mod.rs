@@ -1,5 +1,9 @@
 //! The host names of a configuration, which running processes look up again.
 
+pub mod host;
+pub(crate) mod resolver;
+pub(crate) mod srv;
+
 use std::collections::BTreeMap;
 
 use hovercraft_core::id::NodeId;
@@ -7,24 +11,25 @@ use hovercraft_core::membership::{Addresses, HostName, Membership};
 use r2p2::Address;
 use toml::{Table, Value};
 
-use super::{host, srv};
-
 /// The host names in a configuration file. The default has none.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Names {
     pub(crate) nodes: Vec<NodeNames>,
     /// The value of `nodes` in the configuration, if it is a single DNS name for all nodes instead
     /// of a list.
-    pub(crate) discovery: Option<String>,
-    pub(crate) aggregator: Option<String>,
-    pub(crate) gateway: Option<String>,
-    pub(crate) router: Option<String>,
+    pub discovery: Option<String>,
+    /// Host name and port of the aggregator.
+    pub aggregator: Option<String>,
+    /// Host name and port of the gateway.
+    pub gateway: Option<String>,
+    /// Host name and port of the router.
+    pub router: Option<String>,
 }
 
 /// The unresolved addresses of a node, as written in the configuration file. At least one of them
 /// is a host name rather than an IP address.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct NodeNames {
+pub struct NodeNames {
     pub(crate) node: NodeId,
     requests: String,
     group_requests: Option<String>,
@@ -34,11 +39,15 @@ pub(crate) struct NodeNames {
 /// The present addresses of the host names in a configuration. Names that cannot be looked up are
 /// missing.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Found {
-    pub(crate) nodes: BTreeMap<NodeId, Vec<Addresses>>,
-    pub(crate) aggregator: Option<Address>,
-    pub(crate) gateway: Option<Address>,
-    pub(crate) router: Option<Address>,
+pub struct Found {
+    /// The addresses of each node, the preferred ones first.
+    pub nodes: BTreeMap<NodeId, Vec<Addresses>>,
+    /// Address of the aggregator.
+    pub aggregator: Option<Address>,
+    /// Address of the gateway.
+    pub gateway: Option<Address>,
+    /// Address of the router.
+    pub router: Option<Address>,
 }
 
 impl Names {
@@ -56,23 +65,27 @@ impl Names {
         }
     }
 
-    pub(crate) fn is_empty(&self) -> bool {
+    /// Whether the configuration has only IP addresses.
+    pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }
 
-    pub(crate) fn of_node(&self, node: NodeId) -> Option<&NodeNames> {
+    /// Returns the names of `node`, or `None` if it has only IP addresses.
+    #[inline]
+    pub fn of_node(&self, node: NodeId) -> Option<&NodeNames> {
         self.nodes.iter().find(|names| names.node == node)
     }
 
     /// Returns the host name at which other nodes reach a node.
-    pub(crate) fn host_of(&self, node: NodeId) -> Option<HostName> {
+    pub fn host_of(&self, node: NodeId) -> Option<HostName> {
         let name = Some(&self.of_node(node)?.peers).filter(|text| host::is_name(text))?;
         HostName::parse(host::split(name).ok()?.0.as_bytes())
     }
 
     /// Returns a copy of the configured names, extended by the host names that `membership` records
     /// for members without a configured name. It adds none for `me`.
-    pub(crate) fn with_members(&self, membership: &Membership, me: NodeId) -> Self {
+    #[inline] // The network thread calls this, and needs an optimized copy.
+    pub fn with_members(&self, membership: &Membership, me: NodeId) -> Self {
         let missing = membership.names.iter().filter(|(id, _)| id.node() != me && self.of_node(id.node()).is_none());
         let learnt = missing.filter_map(|(id, name)| {
             let Addresses { peers, requests, group_requests } = membership.get(*id)?.addresses;
@@ -87,7 +100,7 @@ impl Names {
 
     /// Filters `names`, dropping each name that a configured node uses as its address for client
     /// requests (`requests`).
-    pub(crate) fn others(&self, names: &[String]) -> Vec<String> {
+    pub fn others(&self, names: &[String]) -> Vec<String> {
         names.iter().filter(|name| self.nodes.iter().all(|known| known.requests != **name)).cloned().collect()
     }
 
@@ -106,11 +119,11 @@ impl Names {
     /// Begins to look up all names at the same time, so that a slow name does not use up the time
     /// limit of the others.
     pub(crate) fn prepare(&self) {
-        super::resolver::prepare(self.all());
+        host::prepare(self.all());
     }
 
     /// Looks up the host names of nodes, aggregator, gateway and router. This can take seconds.
-    pub(crate) fn look_up(&self) -> Found {
+    pub fn look_up(&self) -> Found {
         let role = |name: &Option<String>| host::look_up(name.as_ref()?).ok();
         Found {
             nodes: self.nodes.iter().filter_map(|names| Some((names.node, names.look_up().ok()?))).collect(),
@@ -122,11 +135,11 @@ impl Names {
 
     /// Looks up the single DNS name for all nodes, and returns their addresses for requests. The
     /// list is empty if no such name is configured.
-    pub(crate) fn discover(&self) -> Result<Vec<Address>, String> {
+    pub fn discover(&self) -> Result<Vec<Address>, String> {
         match &self.discovery {
             None => Ok(Vec::new()),
             Some(name) if srv::is_service(name) => {
-                Ok(srv::look_up(name)?.iter().filter_map(|at| host::look_up(at).ok()).collect())
+                Ok(host::look_up_service(name)?.iter().filter_map(|at| host::look_up(at).ok()).collect())
             }
             Some(name) => host::look_up_all(name),
         }

@@ -13,7 +13,7 @@ use std::time::Duration;
 use r2p2::Instant;
 use r2p2_udp::Clock;
 
-use super::{host, srv};
+use super::srv;
 
 /// The addresses of a host, or the targets of SRV records, or the reason why there are none.
 type Answer = Result<Vec<String>, String>;
@@ -43,10 +43,9 @@ pub(super) fn addresses(host: &str) -> Result<Vec<IpAddr>, String> {
     Ok(look_up(host)?.iter().filter_map(|ip| ip.parse().ok()).collect())
 }
 
-/// Starts concurrent DNS look-ups for the host names in `addresses`. Does nothing unless this
-/// thread's look-ups run under a time limit.
-pub(super) fn prepare<'a>(addresses: impl Iterator<Item = &'a String>) {
-    let hosts = addresses.filter(|text| host::is_name(text)).filter_map(|text| Some(host::split(text).ok()?.0));
+/// Starts concurrent DNS look-ups for `hosts`. Does nothing unless this thread's look-ups run under
+/// a time limit.
+pub(super) fn prepare<'a>(hosts: impl Iterator<Item = &'a str>) {
     LIMITED.with_borrow_mut(|limited| {
         if let Some(look_ups) = limited {
             hosts.for_each(|host| look_ups.begin(host));

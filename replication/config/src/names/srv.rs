@@ -23,15 +23,6 @@ pub(crate) fn is_service(name: &str) -> bool {
     name.starts_with('_')
 }
 
-/// Looks up the SRV records of `name`. Returns their targets as `host:port`, sorted, and at least
-/// one.
-pub(crate) fn look_up(name: &str) -> Result<Vec<String>, String> {
-    let failed = |why| format!("cannot look up SRV records of `{name}`: {why}; check the name with `dig SRV {name}`");
-    let targets = super::resolver::look_up(name).map_err(failed)?;
-    super::resolver::prepare(targets.iter());
-    Ok(targets)
-}
-
 /// Asks the system's resolver for the targets of the SRV records of `name`, without a time limit.
 pub(super) fn ask(name: &str) -> Result<Vec<String>, String> {
     let failed = || "the system has found none".to_owned();

@@ -54,10 +54,10 @@ macro_rules! section {
         impl $Section {
             /// Returns a description of each field in this section of the configuration. The
             /// permitted ranges are computed from the section's current values.
-            pub(super) fn fields(&self) -> Vec<$crate::config::schema::Field> {
+            pub(super) fn fields(&self) -> Vec<$crate::schema::Field> {
                 let $this = self;
                 vec![$(
-                    $crate::config::schema::Field::new(stringify!($name), &[$($help),+])
+                    $crate::schema::Field::new(stringify!($name), &[$($help),+])
                         $(.within($this.$name, $range))? $(.see($link))? $(.common($common))?
                 ),*]
             }

@@ -6,7 +6,7 @@ use std::{env, fs};
 use hovercraft_core::config::Mode;
 
 use super::*;
-use crate::config::{ClusterConfig, GatewaySection, RouterSection};
+use crate::{ClusterConfig, GatewaySection, RouterSection};
 
 const UPDATE: &str = "HOVERCRAFT_UPDATE_DOCS";
 
@@ -89,7 +89,7 @@ fn the_page_of_the_configuration_is_current() {
     }
     assert!(
         found == page,
-        "docs/reference/configuration.md is stale; run `{UPDATE}=1 cargo test -p hovercraft-runtime config` and commit the result"
+        "docs/reference/configuration.md is stale; run `{UPDATE}=1 cargo test -p hovercraft-config` and commit the result"
     );
 }
 

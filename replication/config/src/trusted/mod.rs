@@ -191,7 +191,7 @@ fn check_contents(path: &Path, is_reachable: bool) -> io::Result<()> {
     }
     for entry in fs::read_dir(path)? {
         let entry = entry?;
-        if crate::storage::is_of_volume(&entry.file_name().to_string_lossy()) {
+        if hovercraft_storage::directory::is_of_volume(&entry.file_name().to_string_lossy()) {
             continue;
         }
         let checked = match entry.file_type()?.is_symlink() {
@@ -265,7 +265,7 @@ pub fn read_credentials(path: &Path, has_secrets: bool) -> Result<String, String
 /// As for [`check`], or the reason why the file cannot be written.
 pub fn write(path: &Path, contents: impl AsRef<[u8]>) -> io::Result<()> {
     let exists = check(path)?;
-    if !exists && !check(crate::storage::parent(path))? {
+    if !exists && !check(hovercraft_storage::directory::parent(path))? {
         return Err(io::Error::from_raw_os_error(libc::ENOENT));
     }
     // Whatever the umask, this process must be able to trust the file later.
@@ -298,14 +298,14 @@ pub(crate) fn rehearse_directory(path: &Path) -> io::Result<()> {
 
 /// Checks that this user may write to the directory `path` or, if it does not exist, to its nearest
 /// existing ancestor.
-pub(crate) fn check_creatable(path: &Path) -> io::Result<()> {
+pub fn check_creatable(path: &Path) -> io::Result<()> {
     let nearest = path.ancestors().find(|path| path.symlink_metadata().is_ok()).unwrap_or(Path::new("."));
     // Only a directory contains the entry `.`.
     check_writable(&nearest.join("."))
 }
 
 /// Checks that this user may read and write `path`.
-pub(crate) fn check_writable(path: &Path) -> io::Result<()> {
+pub fn check_writable(path: &Path) -> io::Result<()> {
     let path = CString::new(path.as_os_str().as_bytes())?;
     // SAFETY: the string ends with a zero, and lives during the call.
     let is_permitted = unsafe { libc::access(path.as_ptr(), libc::R_OK | libc::W_OK) } == 0;

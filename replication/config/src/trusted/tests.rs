@@ -10,8 +10,9 @@ struct Shared(PathBuf);
 
 impl Shared {
     fn new() -> Self {
-        let shared =
-            Self(std::env::temp_dir().join(format!("hovercraft-trusted-{:016x}", crate::system::entropy::draw())));
+        let shared = Self(
+            std::env::temp_dir().join(format!("hovercraft-trusted-{:016x}", hovercraft_platform::entropy::draw())),
+        );
         create_directory(&shared.0.join("own/inner")).unwrap();
         write(&shared.0.join("own/inner/file"), "text").unwrap();
         shared.chmod("", 0o1777);

@@ -5,8 +5,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use hovercraft_platform::file::{is_read_only, may_have_posix_acl};
-
-use super::own_uid;
+use hovercraft_platform::process::own_uid;
 
 /// The permission with which new files in a directory get the group of that directory.
 const SET_GROUP_ID: u32 = 0o2000;
@@ -31,7 +30,7 @@ fn is_own_group(path: &Path, found: &Metadata) -> bool {
     // A group without a name is that of a container. Kubernetes gives a volume to the group of its
     // pod (`fsGroup`), and marks the directories so that new files inherit that group.
     let is_of_container = || {
-        let directory = if found.is_dir() { path } else { crate::storage::parent(path) };
+        let directory = if found.is_dir() { path } else { hovercraft_storage::directory::parent(path) };
         let is_inherited = fs::metadata(directory).is_ok_and(|found| found.mode() & SET_GROUP_ID != 0);
         gid == 0 || is_member(gid) && (gid == own_uid() || is_inherited && is_in_pod())
     };

@@ -12,16 +12,16 @@ use hovercraft_core::id::NodeId;
 use hovercraft_core::membership::Addresses;
 use hovercraft_core::node::StatusReport;
 use hovercraft_core::operator::{
-    self, Accepted, BackupError, ConfiguredNode, Copied, InitError, OperatorError, TransferError,
+    self, Accepted, BackupError, ConfiguredNode, Copied, InitError, OperatorError, Overview, StopVerdict, TransferError,
 };
-use hovercraft_core::operator::{Overview, StopVerdict};
 use hovercraft_core::service::Descriptor;
 use hovercraft_core::snapshot::SnapshotStore;
 use r2p2::Address;
 
-use super::connection::Connection;
-use super::{ClientOptions, ConnectError};
-use crate::config::{ClusterConfig, NodeEntry};
+use hovercraft_config::ClientOptions;
+use hovercraft_config::{ClusterConfig, NodeEntry};
+use hovercraft_runtime::client::ConnectError;
+use hovercraft_runtime::client::Connection;
 
 /// Sends administrative commands to a group and reads the status of its nodes. Each method blocks
 /// until the method of the same name in [`operator::Operator`] has ended.

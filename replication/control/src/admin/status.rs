@@ -12,8 +12,9 @@ use r2p2::Address;
 use r2p2::client::{Outcome, SubmitError};
 use r2p2_seal::PacketProtector;
 
-use super::connection::Connection;
-use super::{ClientOptions, ConnectError};
+use hovercraft_config::ClientOptions;
+use hovercraft_runtime::client::ConnectError;
+use hovercraft_runtime::client::Connection;
 
 /// Returns the status of `node`. Waits for its reply for at most [`ClientOptions::give_up`].
 ///

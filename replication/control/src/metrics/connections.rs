@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, Read, Write};
 use std::time::Duration;
 
+use hovercraft_config::keys::{KeyWatch, Keys};
 use hovercraft_platform::network::is_own_connection;
 use mio::net::{TcpListener, TcpStream};
 use mio::{Events, Interest, Poll, Token};
@@ -12,7 +13,6 @@ use r2p2::Instant;
 use r2p2_udp::Clock;
 
 use super::http::{REQUEST_MAX, Request, Response};
-use crate::keys::{KeyWatch, Keys};
 
 /// Maximum number of open connections. A further connection makes the server close the oldest.
 pub(super) const CONNECTIONS_MAX: usize = 64;

@@ -20,47 +20,34 @@
 //! with status 503. `docs/reference/metrics.md` lists the exported metrics. The status has further counters.
 
 mod connections;
-mod counters;
+mod gauges;
 mod http;
 mod reference;
-pub mod telemetry;
 mod text;
 
-use std::io;
 use std::net::TcpListener;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
+use hovercraft_config::ClientOptions;
+use hovercraft_config::keys::KeyWatch;
 use hovercraft_core::id::NodeId;
 use hovercraft_core::node::StatusReport;
 use hovercraft_multicast::RoleStatus;
+use hovercraft_runtime::metrics::MetricsError;
 use mio::{Poll, Waker};
 use r2p2::{Address, Instant};
 use r2p2_udp::Clock;
 
 use self::connections::{Connections, STOP};
 use self::http::{Request, Response};
-use crate::client::{self, ClientOptions};
-use crate::keys::{KeyError, KeyWatch};
-
-pub(crate) use counters::{
-    AdminCounters, DiskCounters, DiskGauges, LoopCounters, ProcessCounters, ProcessGauges, QueueCounters, QueueGauges,
-    SnapshotStoreCounters, SnapshotStoreGauges, SpaceGauges, TableCounters, WatchCounters,
-};
+use crate::admin;
 
 /// Time within which the process has to report its status.
 const TIMEOUT: Duration = Duration::from_secs(1);
 /// Time for which the server reuses the result of a status request. If the process does not answer,
 /// several HTTP clients then share one wait for the timeout.
 const REPORT_AGE_MAX: Duration = Duration::from_millis(100);
-
-/// Prefixes the name of each counter or gauge in `values` with its component, as `part.name`.
-pub(crate) fn of_part(
-    part: &'static str,
-    values: impl Iterator<Item = (&'static str, u64)>,
-) -> impl Iterator<Item = (String, u64)> {
-    values.map(move |(name, value)| (format!("{part}.{name}"), value))
-}
 
 /// The process whose metrics are served.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -85,28 +72,6 @@ pub struct MetricsServer {
 pub(crate) struct MetricsListener {
     address: Address,
     listener: TcpListener,
-}
-
-/// Reason why metrics cannot be served.
-#[derive(Debug, thiserror::Error)]
-pub enum MetricsError {
-    /// The server cannot listen at the address.
-    #[error(
-        "`metrics`: cannot listen at {address}: {source}; check that this machine has that address (`ip addr`) and \
-         that no other program uses the port (`ss -tlnp`)"
-    )]
-    Listen {
-        /// The address at which the server should listen.
-        address: Address,
-        /// Error from the operating system.
-        source: io::Error,
-    },
-    /// The key file cannot be used.
-    #[error(transparent)]
-    Key(#[from] KeyError),
-    /// The system does not permit another thread.
-    #[error("cannot start a thread: {0}; check the limit on processes (`ulimit -u`)")]
-    Thread(#[source] io::Error),
 }
 
 impl MetricsListener {
@@ -220,8 +185,8 @@ impl Reporter {
             return report.clone();
         }
         let report = match self.subject {
-            Subject::Node(node) => client::status(&self.options, node).map(|report| Report::Node(Box::new(report))),
-            Subject::Role(address) => client::role_status(&self.options, address).map(Report::Role),
+            Subject::Node(node) => admin::status(&self.options, node).map(|report| Report::Node(Box::new(report))),
+            Subject::Role(address) => admin::role_status(&self.options, address).map(Report::Role),
         };
         let report = report.map_err(|error| error.to_string());
         self.last = Some((self.clock.now(), report.clone()));
@@ -239,7 +204,7 @@ mod tests {
     use r2p2_udp::Clock;
 
     use super::*;
-    use crate::config::ClusterConfig;
+    use hovercraft_config::ClusterConfig;
 
     const ANY: Address = Address::v4(Ipv4Addr::LOCALHOST, 0);
 

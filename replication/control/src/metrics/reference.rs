@@ -13,6 +13,11 @@ use hovercraft_multicast::credit::CreditsCounters;
 use hovercraft_multicast::gateway::{GatewayCounters, GatewayGauges};
 use hovercraft_multicast::router::{RouterCounters, RouterGauges, WorkerGauges};
 use hovercraft_multicast::{aggregator, shell};
+use hovercraft_runtime::metrics::telemetry::OperationCounters;
+use hovercraft_runtime::metrics::{
+    AdminCounters, DiskCounters, DiskGauges, LoopCounters, ProcessCounters, ProcessGauges, QueueCounters, QueueGauges,
+    SnapshotStoreCounters, SnapshotStoreGauges, SpaceGauges, TableCounters, WatchCounters,
+};
 use r2p2::feedback::InboxCounters;
 use r2p2::server::ServerCounters;
 use r2p2_seal::ProtectorCounters;
@@ -20,12 +25,8 @@ use r2p2_udp::SocketCounters;
 use r2p2_udp::fault::FaultCounters;
 
 use crate::log_output::LogCounters;
-use crate::metrics::telemetry::OperationCounters;
 
-use super::counters::{
-    AdminCounters, DiskCounters, DiskGauges, LoopCounters, NodeGauges, PeerGauges, ProcessCounters, ProcessGauges,
-    QueueCounters, QueueGauges, SnapshotStoreCounters, SnapshotStoreGauges, SpaceGauges, TableCounters, WatchCounters,
-};
+use super::gauges::{NodeGauges, PeerGauges};
 
 /// Type of a metric.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -302,7 +303,7 @@ not exported. There, the value of another label is the end of the name:
 `hovercraft_node_requests_refused_total{reason=\"full\"}`.
 
 This page is generated from the source code. To update it, run
-`HOVERCRAFT_UPDATE_DOCS=1 cargo test -p hovercraft-runtime metrics`.
+`HOVERCRAFT_UPDATE_DOCS=1 cargo test -p hovercraft-control metrics`.
 
 | metric | type | labels | unit | help |
 |---|---|---|---|---|
@@ -358,7 +359,7 @@ This page is generated from the source code. To update it, run
         let found = fs::read_to_string(&file).unwrap_or_default();
         assert!(
             found == page(),
-            "docs/reference/metrics.md is stale; run `{UPDATE}=1 cargo test -p hovercraft-runtime metrics` and commit the result"
+            "docs/reference/metrics.md is stale; run `{UPDATE}=1 cargo test -p hovercraft-control metrics` and commit the result"
         );
     }
 

@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 use hovercraft_core::node::{Histogram, StatusReport};
 use hovercraft_multicast::RoleStatus;
 
-use super::counters::{NodeGauges, PeerGauges};
+use super::gauges::{NodeGauges, PeerGauges};
 use super::reference::{MICROSECONDS, REFERENCE};
 
 /// Returns the metrics of a node's report.

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use hovercraft_config::{ClusterConfig, Durability, NodeEntry};
 use hovercraft_core::client::{Completion, Endpoint as ClientEndpoint};
 use hovercraft_core::config::Mode;
 use hovercraft_core::id::{GroupId, NodeId};
@@ -16,17 +17,16 @@ use hovercraft_core::operator::Transport;
 use hovercraft_core::service::Versions;
 use hovercraft_core::start::{self, Data, Found, Host, Refusal, Socket, Start, StartConfig, Startup, Write};
 use hovercraft_core::storage::{Storage as _, StorageError, Stored, io_error};
+use hovercraft_platform::entropy;
 use hovercraft_platform::process::build_id;
+use hovercraft_runtime::client::Connection;
+use hovercraft_runtime::node::{Endpoint, StartError, WaitingSockets, stale_store};
+use hovercraft_runtime::storage::{self, DiskStorage, Safety, store_config};
 use hovercraft_storage::directory::MANIFEST;
 use r2p2::{Address, Instant};
 
-use super::stale_store;
-use crate::client::{Connection, finish};
-use crate::config::{ClusterConfig, Durability, NodeEntry};
-use crate::node::error::StartError;
-use crate::node::process::{Endpoint, WaitingSockets};
-use crate::storage::{DiskStorage, Safety, store_config};
-use crate::system::entropy;
+use super::fit::check_writable;
+use crate::admin::finish;
 
 /// Longest time for which a waiting node blocks for the replies of the members. It reads its own
 /// sockets in between.
@@ -36,7 +36,7 @@ const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A starting node that has read its data directory, but does not know its identity as a cluster
 /// member yet.
-pub(crate) struct Unidentified {
+pub(super) struct Unidentified {
     start: StartConfig,
     found: Found,
     files: Files,
@@ -56,7 +56,7 @@ struct Files {
 impl Unidentified {
     /// Reads what earlier processes have left in the data directory, and loads the store of a
     /// durable node. `versions` are the service versions that this program can execute.
-    pub(crate) fn read(
+    pub(super) fn read(
         config: &ClusterConfig,
         entry: &NodeEntry,
         versions: &Arc<Versions>,
@@ -86,7 +86,7 @@ impl Unidentified {
         }
         let path = config.node_dir(node)?;
         let safety = if durability == Durability::Sync { Safety::Synced } else { Safety::Written };
-        crate::storage::check_trusted(&path)?;
+        storage::check_trusted(&path)?;
         let find = || DiskStorage::find(&path, group, node, &store_config(safety));
         let (data, store) = match find() {
             // sled cannot open a database whose creation was interrupted. No journal had been begun.
@@ -103,8 +103,8 @@ impl Unidentified {
             }
             // The node must not learn that it cannot store its identity only when it gets one.
             Ok(None) => {
-                crate::storage::check_disk_size(&path)?;
-                crate::storage::create_directory(&path, Safety::Synced).and_then(|()| super::check_writable(&path))?
+                storage::check_disk_size(&path)?;
+                storage::create_directory(&path, Safety::Synced).and_then(|()| check_writable(&path))?
             }
             _ => {}
         }
@@ -119,7 +119,7 @@ impl Unidentified {
 
     /// Returns the node's identity as a cluster member if it can start at once. `None` if it has to
     /// wait for an identity.
-    pub(crate) fn resume(&self) -> Result<Option<Startup>, StartError> {
+    pub(super) fn resume(&self) -> Result<Option<Startup>, StartError> {
         start::resume(&self.start, &self.found).or_else(|refusal| self.files.explain(refusal))
     }
 
@@ -127,7 +127,7 @@ impl Unidentified {
     /// is asked to stop first.
     ///
     /// `keeps_waiting` is called every few milliseconds, and returns false to end the wait.
-    pub(crate) fn wait(
+    pub(super) fn wait(
         &mut self,
         config: &ClusterConfig,
         endpoint: &mut Endpoint,
@@ -149,7 +149,7 @@ impl Unidentified {
 
     /// Returns the opened journal (write-ahead log) and its contents, once startup has determined
     /// the node's identity. `None` if the node has no journal.
-    pub(crate) fn into_store(self) -> Result<Option<(DiskStorage, Stored)>, StorageError> {
+    pub(super) fn into_store(self) -> Result<Option<(DiskStorage, Stored)>, StorageError> {
         self.files.store
     }
 }

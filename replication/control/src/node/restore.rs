@@ -6,13 +6,14 @@ use hovercraft_core::id::{GroupId, NodeId};
 use hovercraft_core::snapshot::{SnapshotInfo, SnapshotStore};
 use hovercraft_core::start::restore::RestoreRefusal;
 use hovercraft_core::storage::StorageError;
+use hovercraft_storage::directory::SNAPSHOTS;
 use hovercraft_storage::restore::{RestoreError, has_data};
 
-use crate::config::{ClusterConfig, ConfigError, Durability};
-use crate::storage::snapshot_store::FileSnapshotStore;
-use crate::storage::{DiskTooSmall, NoEngines, Safety, Tables, check_disk_size, files, store_config};
-
-pub(super) use hovercraft_storage::directory::SNAPSHOTS;
+use hovercraft_config::{ClusterConfig, ConfigError, Durability};
+use hovercraft_runtime::storage::snapshot_store::FileSnapshotStore;
+use hovercraft_runtime::storage::{
+    self, DiskTooSmall, NoEngines, Safety, Tables, check_disk_size, files, store_config,
+};
 
 /// Reason why a node's data cannot be restored from a backup.
 #[derive(Debug, thiserror::Error)]
@@ -68,7 +69,7 @@ fn explain(error: &StorageError) -> String {
 pub fn check_restore(config: &ClusterConfig, node: NodeId) -> Result<(), RestoreNodeError> {
     config.validate()?;
     // A restore copies the snapshot before it opens a database, and must not stop half-way.
-    crate::storage::engines()?;
+    storage::engines()?;
     config.entry(node).filter(|entry| !entry.join).ok_or_else(|| config.no_such_node(node))?;
     let path = config.node_dir(node)?;
     if has_data(&files(), &path, GroupId(config.group), node)? {
@@ -103,7 +104,7 @@ pub fn restore(
     let newest = backup.list().last().copied().ok_or(RestoreNodeError::Empty)?;
     let backup = backup.open(newest.id)?.ok_or(RestoreNodeError::Empty)?;
     let (first, store) = (config.first_membership(), store_config(safety));
-    let engines = crate::storage::engines()?;
+    let engines = storage::engines()?;
     let tables = |directory: &Path| Tables::files(engines, directory, &Default::default(), false);
     hovercraft_storage::restore::restore(&path, (group, node), &first, backup, (&store, &tables)).map_err(|error| {
         match error {

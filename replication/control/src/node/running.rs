@@ -1,16 +1,12 @@
-//! Handles to a node that runs in this process.
+//! The handle of a node that runs in this process.
 
-use std::fmt;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread::JoinHandle;
 
 use hovercraft_core::id::NodeId;
+use hovercraft_runtime::node::role_watch::RoleWatch;
+use hovercraft_runtime::node::{NodeError, Pulse, RoleChanges, Stopper};
 use r2p2::Address;
-use r2p2_udp::Waker;
 
-use super::error::NodeError;
-use super::role_watch::{RoleChanges, RoleWatch};
 use crate::metrics::MetricsServer;
 
 /// A node that runs on threads of this process. Dropping it stops the node and waits for its
@@ -76,7 +72,7 @@ impl RunningNode {
     /// Returns a handle that tells a watchdog whether the node hangs.
     #[doc(hidden)]
     pub fn pulse(&self) -> Pulse {
-        Pulse { role_watch: self.role_watch.clone(), stopper: self.stopper(), turns: 0 }
+        Pulse::new(self.role_watch.clone(), self.stopper())
     }
 
     /// Asks the node to stop, and returns at once.
@@ -117,59 +113,5 @@ impl Drop for RunningNode {
                 tracing::warn!(node = %self.node, %error, "the node had already stopped with an error");
             }
         }
-    }
-}
-
-/// Handle that tells whether the network thread of a node still runs.
-#[derive(Debug)]
-pub struct Pulse {
-    role_watch: RoleWatch,
-    stopper: Stopper,
-    turns: u64,
-}
-
-impl Pulse {
-    /// Whether the node is ready, as [`RunningNode::caught_up`] defines it.
-    pub fn is_ready(&self) -> bool {
-        self.role_watch.caught_up()
-    }
-
-    /// Whether the network thread has finished a loop iteration since the last call. Also wakes
-    /// that thread, so that even an idle node finishes an iteration before the next call.
-    pub fn has_beaten(&mut self) -> bool {
-        let before = std::mem::replace(&mut self.turns, self.role_watch.turns());
-        self.stopper.waker.wake();
-        self.turns != before
-    }
-}
-
-/// Handle that stops a node from any thread. Repeated calls have no further effect.
-#[derive(Clone)]
-pub struct Stopper {
-    stop: Arc<AtomicBool>,
-    waker: Waker,
-}
-
-impl Stopper {
-    /// Creates the handle for the network thread that `waker` wakes.
-    pub(super) fn new(waker: Waker) -> Self {
-        Self { stop: Arc::default(), waker }
-    }
-
-    /// Whether the node was asked to stop.
-    pub(super) fn is_requested(&self) -> bool {
-        self.stop.load(Ordering::Acquire)
-    }
-
-    /// Asks the node to stop, and returns at once.
-    pub fn stop(&self) {
-        self.stop.store(true, Ordering::Release);
-        self.waker.wake();
-    }
-}
-
-impl fmt::Debug for Stopper {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Stopper").field(&self.stop).finish()
     }
 }

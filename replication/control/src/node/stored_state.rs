@@ -1,31 +1,21 @@
-//! Tries the start of a node without starting it, and without changing a file.
-//!
-//! It calls the functions of the real start, except those that write and those that change the
-//! group. Whether the group admits the node therefore shows only at the start.
+//! Tests whether a service can load the data of a node or of a backup: [`StoredState`].
 
-use std::fs;
-use std::path::Path;
 use std::sync::Arc;
+use std::thread;
 
+use hovercraft_config::ClusterConfig;
 use hovercraft_core::applier::{Applier, RestoreError};
 use hovercraft_core::id::{GroupId, NodeId};
 use hovercraft_core::node::{Node, service_of_snapshot};
 use hovercraft_core::service::{Class, Descriptor, IntoStateMachine, Machine, Versions};
 use hovercraft_core::snapshot::{Opened, SnapshotInfo, SnapshotStore as _};
 use hovercraft_core::storage::StorageError;
+use hovercraft_core::table::load_newest;
+use hovercraft_runtime::node::{DataIncompatibility, StartError, service_thread};
+use hovercraft_runtime::storage::snapshot_store::FileSnapshotStore;
+use hovercraft_runtime::storage::{DiskStorage, Tables, files};
+use hovercraft_storage::directory::SNAPSHOTS;
 use r2p2_udp::Clock;
-
-use super::fit::{DataIncompatibility, service_of_others};
-use super::restore::SNAPSHOTS;
-use super::{own_entry, stale_store, with_snapshot};
-use crate::config::{ClusterConfig, Durability, NodeEntry};
-use crate::metrics::MetricsListener;
-use crate::node::StartError;
-use crate::node::on_service_stack;
-use crate::node::process::{open_sockets, protectors};
-use crate::storage::snapshot_store::FileSnapshotStore;
-use crate::storage::{DiskStorage, Tables, data_in, files};
-use crate::trusted;
 
 /// A fresh instance of a service, used only to test whether the program can load a node's stored
 /// state.
@@ -76,13 +66,14 @@ impl StoredState {
     /// Reads the data of a durable node, and changes no file.
     pub(super) fn of_node(config: &ClusterConfig, node: NodeId) -> Result<Self, StartError> {
         let path = config.node_dir(node)?;
-        let Some((identity, stored, mut journal)) = DiskStorage::inspect(&files(), &path, GroupId(config.group), node)?
+        let Some((identity, mut stored, mut journal)) =
+            DiskStorage::inspect(&files(), &path, GroupId(config.group), node)?
         else {
             return Ok(Self::default());
         };
         let mut snapshots = FileSnapshotStore::inspect(&files(), &path.join(SNAPSHOTS))?;
         let tables = Tables::inspect(&path.join(SNAPSHOTS), identity.boot_id)?;
-        let stored = with_snapshot(stored, &mut snapshots, &tables)?;
+        load_newest(&mut snapshots, tables.store(), &mut stored)?;
         let is_intact = stored.damaged_snapshots.is_empty();
         let newest = stored.snapshot.as_ref().map(|(info, _)| *info);
         let tables = newest.filter(|info| info.is_checkpoint()).map(|info| (tables, info));
@@ -97,6 +88,11 @@ impl StoredState {
             running: None,
             lost_data: core.lost_data(),
         })
+    }
+
+    /// Sets the service version that the running cluster executes, if a node has reported it.
+    pub(super) fn set_running(&mut self, running: Option<Arc<Descriptor>>) {
+        self.running = running;
     }
 
     /// Describes the stored data that cannot be read, if any. The node would have to fetch it from
@@ -204,64 +200,11 @@ fn open_newest(snapshot_store: &mut FileSnapshotStore) -> Result<Option<Opened>,
     snapshot_store.list().last().map_or(Ok(None), |newest| snapshot_store.open(newest.id))
 }
 
-/// Performs a dry run of the start of `node`. Returns the state with which it would start, and the
-/// first error in each of its keys, ports and data. An invalid configuration ends the run at once.
-pub fn rehearse(config: &ClusterConfig, node: NodeId) -> (StoredState, Vec<StartError>) {
-    let entry = match own_entry(config, node) {
-        Ok(entry) => entry,
-        Err(error) => return (StoredState::default(), vec![error]),
-    };
-    let mut errors = Vec::from_iter(keys(config, &entry).err());
-    errors.extend(ports(config, &entry).err());
-    let mut state = data(config, &entry).map_err(|error| errors.push(error)).unwrap_or_default();
-    // A client would create a missing key file.
-    if config.insecure || matches!(config.key_source().peek(), Ok(Some(_))) {
-        state.running = service_of_others(config, node);
-    }
-    (state, errors)
-}
-
-fn keys(config: &ClusterConfig, entry: &NodeEntry) -> Result<(), StartError> {
-    config.key_source().peek()?.map(|keys| protectors(config, entry, &keys)).transpose()?;
-    Ok(())
-}
-
-fn ports(config: &ClusterConfig, entry: &NodeEntry) -> Result<(), StartError> {
-    let _sockets = open_sockets(config, entry, Clock::new(), None)?;
-    entry.metrics.map(MetricsListener::bind).transpose()?;
-    Ok(())
-}
-
-fn data(config: &ClusterConfig, entry: &NodeEntry) -> Result<StoredState, StartError> {
-    if config.durability() == Durability::Memory {
-        return Ok(StoredState::default());
-    }
-    let path = config.node_dir(entry.node())?;
-    crate::storage::check_trusted(&path).or_else(only_untrusted)?;
-    check_writable(&path)?;
-    if data_in(&path)?.is_empty() {
-        crate::storage::check_disk_size(&path)?;
-    }
-    stale_store::read(&path)?;
-    StoredState::of_node(config, entry.node())
-}
-
-/// Passes on an error only if it says that another user can change the data. [`check_writable`]
-/// reports all other errors, because it can name the file.
-fn only_untrusted(error: StorageError) -> Result<(), StorageError> {
-    if matches!(error, StorageError::Untrusted(_)) { Err(error) } else { Ok(()) }
-}
-
-/// Checks that this user can create the data directory, or write to it and to the data in it.
-pub(super) fn check_writable(path: &Path) -> Result<(), StorageError> {
-    let failed = |path: &Path, error| StorageError::Io(format!("cannot write to {}: {error}", path.display()));
-    trusted::check_creatable(path).map_err(|error| failed(path, error))?;
-    for path in data_in(path)?.into_iter().map(|name| path.join(name)) {
-        if fs::symlink_metadata(&path).is_ok_and(|found| found.is_dir()) {
-            check_writable(&path)?;
-        } else if !path.to_string_lossy().ends_with(crate::storage::snapshot_store::SNAPSHOT_SUFFIX) {
-            trusted::check_writable(&path).map_err(|error| failed(&path, error))?;
-        }
-    }
-    Ok(())
+/// Runs `work` on a new thread with the large stack that code of the service needs, and waits for
+/// the result.
+fn on_service_stack<T: Send>(work: impl FnOnce() -> T + Send) -> std::io::Result<T> {
+    thread::scope(|scope| {
+        let thread = service_thread("trial".to_owned()).spawn_scoped(scope, work)?;
+        Ok(thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+    })
 }

@@ -7,21 +7,21 @@ use std::sync::mpsc::SyncSender;
 use hovercraft_multicast::shell::Location;
 use r2p2::Address;
 
-use super::host;
-use super::periodic::Periodic;
-use crate::network::bind::{BindError, bind};
+use hovercraft_config::bind::{BindError, bind};
+use hovercraft_config::names::host;
+use hovercraft_runtime::periodic::Periodic;
 
 /// Number of periodic checks between two look-ups of the role's host name.
 const LOOK_UP_EVERY: u32 = 4;
 
 /// The configured addresses of a gateway, router or aggregator.
 #[derive(Debug)]
-pub(crate) struct RoleAddress {
-    pub(crate) advertised: Address,
+pub(super) struct RoleAddress {
+    pub(super) advertised: Address,
     /// The configured host name and port, which are resolved to get the address `advertised`.
     /// `None` if the configuration gives an IP address.
-    pub(crate) name: Option<String>,
-    pub(crate) listen: Option<Address>,
+    pub(super) name: Option<String>,
+    pub(super) listen: Option<Address>,
 }
 
 impl RoleAddress {
@@ -32,13 +32,13 @@ impl RoleAddress {
 
     /// Opens the socket of the gateway, router or aggregator. `address` and `listen` are the names
     /// of its configuration keys, for error messages.
-    pub(crate) fn bind(&self, address: &'static str, listen: &'static str) -> Result<UdpSocket, BindError> {
+    pub(super) fn bind(&self, address: &'static str, listen: &'static str) -> Result<UdpSocket, BindError> {
         bind(if self.listen.is_some() { listen } else { address }, self.local())
     }
 
     /// The address at which the gateway, router or aggregator is always reachable from within its
     /// own process.
-    pub(crate) fn internal(&self) -> Address {
+    pub(super) fn internal(&self) -> Address {
         let local = self.local();
         if local.ip().is_unspecified() { Address::v4(Ipv4Addr::LOCALHOST, local.port()) } else { local }
     }
@@ -46,7 +46,7 @@ impl RoleAddress {
     /// Starts a thread that keeps a running gateway, router or aggregator informed of its own
     /// addresses, which can change. The thread periodically sends them through `role`. Returns
     /// `None`, and starts no thread, if the socket is bound directly to the advertised address.
-    pub(crate) fn follow(mut self, role: SyncSender<Location>) -> io::Result<Option<Periodic>> {
+    pub(super) fn follow(mut self, role: SyncSender<Location>) -> io::Result<Option<Periodic>> {
         if self.listen.is_none() {
             return Ok(None);
         }

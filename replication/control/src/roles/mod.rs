@@ -1,25 +1,24 @@
 //! Starts the network roles of a configuration: gateway, router and aggregator
 //! ([`hovercraft_multicast::shell`]).
 
-use std::net::UdpSocket;
+mod address;
 
-use hovercraft_multicast::Role;
-use hovercraft_multicast::aggregator::{Aggregator, AggregatorConfig, GroupConfig};
+use hovercraft_config::bind::BindError;
+use hovercraft_config::keys::{KeyError, KeyWatch, Keys};
+use hovercraft_config::{ClusterConfig, ConfigError, FanOut};
+use hovercraft_multicast::aggregator::GroupConfig;
 use hovercraft_multicast::fan_out::{Attachment, SenderError};
-use hovercraft_multicast::gateway::Gateway;
-use hovercraft_multicast::router::Router;
 use hovercraft_multicast::shell::{self, RoleError, RoleOptions, RoleStopper, RunningRole};
+use hovercraft_runtime::metrics::MetricsError;
+use hovercraft_runtime::periodic::Periodic;
+use hovercraft_runtime::roles::{run_aggregator, run_gateway, run_router};
 use r2p2::Address;
 use r2p2_seal::{ProtectorConfig, SocketRole};
-use r2p2_udp::{Clock, Provider, SocketOptions};
+use r2p2_udp::{Provider, SocketOptions};
 
-use crate::config::{ClusterConfig, ConfigError, FanOut};
-use crate::keys::{KeyError, KeyWatch, Keys};
+use self::address::RoleAddress;
 use crate::log_output;
-use crate::metrics::{MetricsError, MetricsServer, Subject, of_part};
-use crate::network::bind::BindError;
-use crate::network::{Periodic, RoleAddress};
-use crate::system::entropy;
+use crate::metrics::{MetricsServer, Subject};
 
 /// Reason why a gateway, router or aggregator cannot be started. Every error message says what to
 /// do.
@@ -124,15 +123,8 @@ pub fn gateway(config: &ClusterConfig) -> Result<StartedRole, RoleStartError> {
     let protector = move |keys: &Keys| keys.gateway(address, permits_plain);
     let options = options(config, 0);
     let attached = vec![Attachment::new(&config.request_fan_out(), &socket, Some(config.ttl))];
-    start(
-        config,
-        Gateway::new(gateway, entropy::draw()),
-        RoleSockets { own: socket, at, joined: Vec::new() },
-        section.metrics,
-        options,
-        protector,
-    )?
-    .keep(attached)
+    let run = |options| run_gateway(gateway, socket, options);
+    start(config, run, at, section.metrics, options, protector)?.keep(attached)
 }
 
 /// Starts the router of `config` on a thread of this process.
@@ -149,14 +141,8 @@ pub fn router(config: &ClusterConfig) -> Result<StartedRole, RoleStartError> {
     let (address, permits_plain) = (section.address, config.sessionless_clients);
     let protector = move |keys: &Keys| keys.gateway(address, permits_plain);
     let options = RoleOptions { send_as_clients, ..options(config, 0) };
-    start(
-        config,
-        Router::new(router, entropy::draw()),
-        RoleSockets { own: socket, at, joined: Vec::new() },
-        section.metrics,
-        options,
-        protector,
-    )
+    let run = |options| run_router(router, socket, options);
+    start(config, run, at, section.metrics, options, protector)
 }
 
 /// Starts the aggregator of one or more groups on a thread of this process.
@@ -216,7 +202,6 @@ pub fn aggregator(configs: &[ClusterConfig]) -> Result<StartedRole, RoleStartErr
         attached.extend([Attachment::new(&group, &socket, Some(config.ttl)), Attachment::new(&group, &member, None)]);
         joined.push(member);
     }
-    let core = Aggregator::new(AggregatorConfig::new(entropy::draw(), groups));
     // The aggregator receives the messages that nodes send to each other.
     let datagram_max = configs.iter().map(ClusterConfig::packet_max).max().unwrap_or(0);
     // All sockets receive for the aggregator's own address, and that socket answers.
@@ -225,8 +210,8 @@ pub fn aggregator(configs: &[ClusterConfig]) -> Result<StartedRole, RoleStartErr
     let protector = move |keys: &Keys| keys.aggregator(sockets.clone());
     let group = if configs.len() == 1 { first.group } else { 0 };
     let options = RoleOptions { group, ..options(first, datagram_max) };
-    start(first, core, RoleSockets { own: socket, at, joined }, first.aggregator.metrics, options, protector)?
-        .keep(attached)
+    let run = |options| run_aggregator(groups, socket, joined, options);
+    start(first, run, at, first.aggregator.metrics, options, protector)?.keep(attached)
 }
 
 /// Loads the authentication keys for a gateway, router or aggregator, and begins to watch their
@@ -244,24 +229,17 @@ fn keys(config: &ClusterConfig) -> Result<Option<(KeyWatch, Keys)>, KeyError> {
 fn options(config: &ClusterConfig, datagram_max: usize) -> RoleOptions {
     let socket = SocketOptions { receive_buffer: config.limits.receive_buffer, ..SocketOptions::default() };
     let socket = SocketOptions { datagram_max: socket.datagram_max.max(datagram_max), ..socket };
-    let process_counters = || of_part("log", log_output::counters().iter()).collect();
+    let process_counters = log_output::named_counters;
     RoleOptions { group: config.group, spin: config.spin(), socket, process_counters, ..RoleOptions::default() }
 }
 
-/// The sockets of a gateway, router or aggregator: its own socket with its address, and the sockets
-/// that have joined multicast groups.
-struct RoleSockets {
-    own: UdpSocket,
-    at: RoleAddress,
-    joined: Vec<UdpSocket>,
-}
-
-/// Starts a gateway, router or aggregator. `protector` derives its configuration for encrypting and
-/// authenticating packets from the keys, and is called again whenever the key file is replaced.
-fn start<R: Role>(
+/// Starts a gateway, router or aggregator, whose thread `run` spawns. `protector` derives its
+/// configuration for encrypting and authenticating packets from the keys, and is called again whenever
+/// the key file is replaced.
+fn start(
     config: &ClusterConfig,
-    core: R,
-    RoleSockets { own, at, joined }: RoleSockets,
+    run: impl FnOnce(RoleOptions) -> Result<RunningRole, shell::RoleStartError>,
+    at: RoleAddress,
     metrics: Option<Address>,
     options: RoleOptions,
     protector: impl Fn(&Keys) -> Result<ProtectorConfig, KeyError> + Send + 'static,
@@ -269,7 +247,7 @@ fn start<R: Role>(
     let (watch, keys) = keys(config)?.unzip();
     let datapath = Provider::named(&config.datapath).map_err(ConfigError::from)?;
     let options = RoleOptions { datapath, protector: keys.as_ref().map(&protector).transpose()?, ..options };
-    let running = shell::start(core, Clock::new(), own, joined, options)?;
+    let running = run(options)?;
     let rekey = running.rekeyer();
     let follow = |mut watch: KeyWatch| {
         Periodic::spawn("keys".to_owned(), move || {

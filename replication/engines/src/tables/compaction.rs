@@ -18,10 +18,10 @@ use std::ops::{Bound, Range};
 
 use hovercraft_core::storage::{DiskSpace, StorageError};
 
-use super::Tree;
 use super::directory::Purpose;
 use super::file::{FileWriter, SortedFile, weight};
 use super::runs::{Merged, Run, Runs};
+use super::tree::Tree;
 
 /// Minimum number of sorted runs in a merge of runs of similar size.
 const SIMILAR_RUNS_MIN: usize = 10;

@@ -7,18 +7,32 @@ use std::time::Duration;
 
 use hovercraft_core::storage::{DiskSpace, StorageError};
 
-use super::Tree;
 use super::compaction::{self, Merge};
 use super::runs::{Run, Runs};
+use super::tree::Tree;
 
 /// How often, and at which interval, the compactor checks whether the reads of a replaced version
 /// have ended. A version that outlasts this belongs to a view.
 const READ_POLLS_MAX: u32 = 200;
 const READ_POLL_INTERVAL: Duration = Duration::from_millis(1);
 
+/// Merges runs until the tree is closed or fails.
+pub(super) fn run(tree: &Tree) {
+    let mut compactor = Compactor::default();
+    while !tree.is_closing() {
+        tree.await_credit(|| compaction::crowds_disk(&tree.newest(), tree.directory().space()));
+        tree.begin_step();
+        match compactor.step(tree) {
+            Ok(true) => tree.count_step(),
+            Ok(false) | Err(StorageError::Full(_)) => tree.rest(compactor.is_paused()),
+            Err(error) => return tree.fail(error),
+        }
+    }
+}
+
 /// The state of the compaction thread.
 #[derive(Default)]
-pub(super) struct Compactor {
+struct Compactor {
     /// The unfinished merges, which take turns.
     merges: VecDeque<Merge>,
     /// Replaced versions of the tree that are still in use, and so pin their files.
@@ -27,13 +41,13 @@ pub(super) struct Compactor {
 
 impl Compactor {
     /// Whether there may be more to merge once a pin ends.
-    pub(super) fn is_paused(&self) -> bool {
+    fn is_paused(&self) -> bool {
         !self.merges.is_empty() || !self.views.is_empty()
     }
 
     /// Starts a merge if one is due, and runs one step of the next merge. Returns `false` if none
     /// can run.
-    pub(super) fn step(&mut self, tree: &Tree) -> Result<bool, StorageError> {
+    fn step(&mut self, tree: &Tree) -> Result<bool, StorageError> {
         self.find_views(tree);
         let runs = tree.newest();
         let space = tree.directory().space();

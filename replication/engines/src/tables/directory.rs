@@ -10,9 +10,9 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
 
+use hovercraft_core::file_system::PAGE;
 use hovercraft_core::storage::{DiskSpace, StorageError, io_error, io_error_at};
 use hovercraft_runtime::storage::{Activity, files};
-use hovercraft_storage::file_system::PAGE;
 use lsm_tree::{Cache, DescriptorTable};
 
 /// File name of the LSM tree's manifest, which lists its sorted files. While a new manifest is

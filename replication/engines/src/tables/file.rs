@@ -14,9 +14,9 @@ use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
+use hovercraft_core::file_system::PAGE;
 use hovercraft_core::storage::{StorageError, io_error};
-use hovercraft_runtime::entropy;
-use hovercraft_storage::file_system::PAGE;
+use hovercraft_platform::entropy;
 use lsm_tree::table::Writer;
 use lsm_tree::table::filter::standard_bloom;
 use lsm_tree::{Checksum, InternalValue, Metrics, SeqNo, Slice, Table, ValueType};

@@ -9,8 +9,8 @@ use hovercraft_core::storage::journal::SCRUB_STEP_BYTES;
 use hovercraft_platform::file::drop_cache;
 use lsm_tree::checksum::ChecksummedWriter;
 
-use super::Tree;
 use super::directory::guarded;
+use super::tree::Tree;
 
 /// The progress of a pass that verifies the checksums of all files, in the order of their numbers.
 #[derive(Default)]

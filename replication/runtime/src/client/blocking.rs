@@ -4,11 +4,12 @@ use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
+use hovercraft_config::ClientOptions;
 use hovercraft_core::service::Interface;
 use r2p2::Instant;
 use r2p2::client::{ClientCounters, Completion, Event, Kind, Outcome, SubmitError, Ticket};
 
-use super::{ClientOptions, ConnectError, LastError, PipelinedClient};
+use super::{ConnectError, LastError, PipelinedClient};
 
 /// A client of the service `S` that runs one operation at a time. Each call returns when its
 /// operation has ended, after [`ClientOptions::give_up`] at the latest.

@@ -6,19 +6,20 @@ use std::os::fd::BorrowedFd;
 use std::time::Duration;
 
 use bytes::Bytes;
+use hovercraft_config::ClientOptions;
 use hovercraft_core::client::{Endpoint, EndpointOutput, LastError, Recipient};
 use hovercraft_core::operator::Transport;
+use hovercraft_platform::entropy;
 use r2p2::client::{Completion, Event, Kind, SubmitError, Ticket};
 use r2p2::{Address, Instant};
 use r2p2_seal::PacketProtector;
 use r2p2_udp::datapath::{Datapath, ReceiveBatch, SocketCounters, SocketId, TransmitBatch, Wake};
 use r2p2_udp::{Clock, Protected, Provider, Queues, Setup, SetupError, SocketOptions, Waker};
 
+use super::ConnectError;
 use super::key::ClientKey;
 use super::network_changes::NetworkChanges;
-use super::{ClientOptions, ConnectError};
 use crate::metrics::telemetry::ClientTracer;
-use crate::system::entropy;
 
 /// Maximum number of datagrams read from the socket before they are processed.
 const RECEIVE_BUDGET: usize = 256;
@@ -63,10 +64,7 @@ impl Connection {
 
     /// Opens the client's socket, and sends nothing yet. Packets are encrypted and authenticated by
     /// `protector`, instead of with the client key in `options`.
-    pub(super) fn with_protector(
-        options: &ClientOptions,
-        protector: Option<PacketProtector>,
-    ) -> Result<Self, ConnectError> {
+    pub fn with_protector(options: &ClientOptions, protector: Option<PacketProtector>) -> Result<Self, ConnectError> {
         let clock = Clock::new();
         let mut setup = Setup::new(clock);
         setup.set_spin(options.spin);
@@ -111,7 +109,7 @@ impl Connection {
     }
 
     /// Queues an admin request to the process at `node`.
-    pub(super) fn submit_admin(&mut self, node: Address, body: Bytes) -> Result<Ticket, SubmitError> {
+    pub fn submit_admin(&mut self, node: Address, body: Bytes) -> Result<Ticket, SubmitError> {
         self.core.submit_admin(self.clock.now(), node, body)
     }
 
@@ -135,7 +133,7 @@ impl Connection {
     /// Waits for at most `timeout` until an operation is complete, and returns all complete
     /// operations. The wait also ends after a call of the waker, and after a signal handler has
     /// run.
-    pub(super) fn wait(&mut self, timeout: Duration) -> io::Result<Vec<Completion>> {
+    pub fn wait(&mut self, timeout: Duration) -> io::Result<Vec<Completion>> {
         let end = self.clock.now() + timeout;
         loop {
             let more = self.turn()?;

@@ -7,8 +7,8 @@ use r2p2::client::KeyRefusal;
 use r2p2::{Address, Instant};
 use r2p2_seal::PacketProtector;
 
-use super::ClientOptions;
-use crate::keys::{KeyError, KeyWatch, Keys};
+use hovercraft_config::ClientOptions;
+use hovercraft_config::keys::{KeyError, KeyWatch, Keys};
 
 /// Minimum time between two checks of the key file and of the key's expiry.
 const INTERVAL: Duration = Duration::from_millis(100);

@@ -12,8 +12,8 @@ use hovercraft_core::client::Endpoint;
 use hovercraft_multicast::fan_out::Attachment;
 use r2p2::{Address, Instant};
 
-use super::ClientOptions;
-use crate::network::{Names, host};
+use hovercraft_config::ClientOptions;
+use hovercraft_config::names::{Names, host};
 
 /// Minimum time between two checks of host names and of the multicast interface.
 const INTERVAL: Duration = Duration::from_millis(500);

@@ -5,6 +5,7 @@ use std::marker::PhantomData;
 use std::time::Duration;
 
 use bytes::Bytes;
+use hovercraft_config::ClientOptions;
 use hovercraft_core::client::LastError;
 use hovercraft_core::id::NodeId;
 use hovercraft_core::service::Interface;
@@ -14,7 +15,7 @@ use r2p2_udp::Waker;
 use r2p2_udp::datapath::SocketCounters;
 
 use super::connection::Connection;
-use super::{ClientOptions, ConnectError, complete, decode_event};
+use super::{ConnectError, complete, decode_event};
 
 /// A client of the service `S` with many operations in flight.
 ///
@@ -25,7 +26,7 @@ use super::{ClientOptions, ConnectError, complete, decode_event};
 /// other has completed.
 ///
 /// ```no_run
-/// # use hovercraft_runtime as hovercraft;
+/// # mod hovercraft { pub use {hovercraft_config as config, hovercraft_runtime::client}; }
 /// use hovercraft::client::{Kind, PipelinedClient};
 /// use hovercraft::config::ClusterConfig;
 /// use std::time::Duration;
@@ -54,7 +55,8 @@ impl<S: Interface> PipelinedClient<S> {
     /// # Errors
     /// If no socket can send to the group, or if the encoding does not support a type of `S`.
     pub fn connect(options: &ClientOptions) -> Result<Self, ConnectError> {
-        Ok(Self { connection: Connection::open(&options.with_interface::<S>()?)?, interface: PhantomData })
+        let options = options.with_interface::<S>().map_err(ConnectError::Types)?;
+        Ok(Self { connection: Connection::open(&options)?, interface: PhantomData })
     }
 
     /// Queues an operation. Exactly one completion will have the returned ticket.

@@ -1,8 +1,8 @@
-//! Counters and gauges of this crate's own threads, and the gauges of a node's report.
+//! Counters and gauges of this crate's own threads.
 
 r2p2::counters! {
     /// Counters of a node's network thread.
-    pub(crate) struct LoopCounters;
+    pub struct LoopCounters;
 
     /// Iterations of the network thread.
     iterations,
@@ -12,7 +12,7 @@ r2p2::counters! {
 
 r2p2::counters! {
     /// Counters of the requests that operators send to a node.
-    pub(crate) struct AdminCounters;
+    pub struct AdminCounters;
 
     /// Admin requests answered.
     admin_requests_answered,
@@ -25,7 +25,7 @@ r2p2::counters! {
 
 r2p2::counters! {
     /// Counters of the work queue of the applier, which executes committed log entries.
-    pub(crate) struct QueueCounters;
+    pub struct QueueCounters;
 
     /// Work that was dropped because the queue of work to execute was full. Only work without a log
     /// entry is dropped, such as retransmissions and reads that bypass the log.
@@ -34,7 +34,7 @@ r2p2::counters! {
 
 r2p2::counters! {
     /// Gauges of the work queue of the applier, which executes committed log entries.
-    pub(crate) struct QueueGauges;
+    pub struct QueueGauges;
 
     /// Number of work items queued for the applier, which executes committed log entries.
     queue_length,
@@ -44,7 +44,7 @@ r2p2::counters! {
 
 r2p2::counters! {
     /// Counters of the log on disk.
-    pub(crate) struct DiskCounters;
+    pub struct DiskCounters;
 
     /// Batches of entries written to the log on disk.
     batches_written,
@@ -54,7 +54,7 @@ r2p2::counters! {
 
 r2p2::counters! {
     /// Gauges that describe the on-disk write-ahead log.
-    pub(crate) struct DiskGauges;
+    pub struct DiskGauges;
 
     /// Batches of log writes that are not durable on disk yet.
     batches_waiting,
@@ -62,7 +62,7 @@ r2p2::counters! {
 
 r2p2::counters! {
     /// Space on the disk of a durable node.
-    pub(crate) struct SpaceGauges;
+    pub struct SpaceGauges;
 
     /// Space that is left on the file system of `data_dir`.
     available_bytes,
@@ -72,7 +72,7 @@ r2p2::counters! {
 
 r2p2::counters! {
     /// Counters of a node's process.
-    pub(crate) struct ProcessCounters;
+    pub struct ProcessCounters;
 
     /// Processor time of all threads, in user and kernel mode.
     cpu_us,
@@ -80,7 +80,7 @@ r2p2::counters! {
 
 r2p2::counters! {
     /// Current values of a node's process.
-    pub(crate) struct ProcessGauges;
+    pub struct ProcessGauges;
 
     /// Time of day on the node's machine, since 1970.
     time_us,
@@ -92,7 +92,7 @@ r2p2::counters! {
 
 r2p2::counters! {
     /// Counters of the thread that stores snapshots.
-    pub(crate) struct SnapshotStoreCounters;
+    pub struct SnapshotStoreCounters;
 
     /// Snapshots written.
     snapshots_taken,
@@ -108,7 +108,7 @@ r2p2::counters! {
 
 r2p2::counters! {
     /// Counters of the file of a durable node's tables.
-    pub(crate) struct TableCounters;
+    pub struct TableCounters;
 
     /// Lookups in the files of the tables, because the changes in memory lacked the key.
     reads,
@@ -128,7 +128,7 @@ r2p2::counters! {
 
 r2p2::counters! {
     /// Current values of the thread that stores snapshots.
-    pub(crate) struct SnapshotStoreGauges;
+    pub struct SnapshotStoreGauges;
 
     /// Jobs that wait for the thread that stores snapshots.
     jobs_waiting,
@@ -137,7 +137,7 @@ r2p2::counters! {
 r2p2::counters! {
     /// Counters of the idle TCP connections between members, through which a node notices that
     /// another member's process has exited.
-    pub(crate) struct WatchCounters;
+    pub struct WatchCounters;
 
     /// Connections whose peers have identified themselves.
     connections_identified,
@@ -147,81 +147,4 @@ r2p2::counters! {
     processes_ended,
     /// Connections refused because there were too many, or because the peer is not a member.
     connections_refused,
-}
-
-r2p2::counters! {
-    /// Gauges that are exported as metrics from individual fields of a node's status report, such
-    /// as its term.
-    pub(super) struct NodeGauges;
-
-    /// Current term of the node.
-    term,
-    /// 1 if the node is the leader or an unreplicated server, otherwise 0.
-    is_leader,
-    /// 1 if the node knows a leader or is an unreplicated server, otherwise 0.
-    has_leader,
-    /// 1 if the node is a voter, knows a leader, and has executed everything that was committed a
-    /// second ago; otherwise 0.
-    is_ready,
-    /// 1 if the node has intact state and a leader that commits, and has not left its waiting work
-    /// unexecuted for 5 s; otherwise 0.
-    is_serving,
-    /// 1 on the leader while the cluster is overloaded, otherwise 0.
-    overloaded,
-    /// Recent mean time for which datagrams of clients have waited in the node's sockets.
-    socket_wait_us,
-    /// Recent mean time for which entries have waited for the node's disk.
-    disk_wait_us,
-    /// Recent mean time for which entries have waited for the node's service.
-    service_wait_us,
-    /// 1 if the node has a vote, otherwise 0.
-    is_voter,
-    /// Voters in the last committed membership.
-    voters,
-    /// Index of the entry on which the service has panicked, or 0. The node executes nothing after
-    /// it.
-    halted_index,
-    /// Index of the first entry in the log.
-    log_first_index,
-    /// Index of the last entry in the log.
-    log_last_index,
-    /// Index of the last committed entry.
-    log_commit_index,
-    /// Index of the last executed entry.
-    log_applied_index,
-    /// Size of the tables above which writes are refused.
-    quota_bytes,
-    /// Size of the tables that counts against the quota.
-    quota_used_bytes,
-    /// 1 while this replica differs from a majority, or replicas differ and no majority agrees.
-    diverged,
-    /// Bytes of disk space that the node lacks to catch up, to take a snapshot, or to serve a
-    /// backup.
-    missing_room_bytes,
-    /// 1 while this node's system clock has jumped and the node does not trust the new time;
-    /// otherwise 0.
-    clock_refused,
-    /// Version of the service in the node's program.
-    program_version,
-    /// Version of the service that the cluster executes, or 0 if the node knows none yet.
-    version_in_force,
-    /// 1 while an operator is holding back the next upgrade of the service's version, otherwise 0.
-    upgrade_held,
-    /// 1 on a leader while a member has a newer program and the version cannot change, otherwise 0.
-    upgrade_waiting,
-    /// Requests that were received but are not in the log yet.
-    unordered_requests,
-    /// Version number (epoch) of the last committed cluster membership. It increases with each
-    /// membership change.
-    membership_epoch,
-}
-
-r2p2::counters! {
-    /// Progress of another node, as reported by the leader.
-    pub(super) struct PeerGauges;
-
-    /// Index up to which the log of the peer matches that of the leader.
-    matched_index,
-    /// Index of the last entry that the peer has executed.
-    applied_index,
 }

@@ -1,51 +1,16 @@
-//! The start of a node: it checks its program, determines its identity, and loads its data. This
-//! module also has the dry run of a start, and the restore from a backup.
+//! Loads the data with which a node starts: its log, its snapshots and its tables.
 
-mod fit;
-mod identity;
-mod rehearsal;
-mod restore;
-mod stale_store;
-
+use hovercraft_config::ClusterConfig;
 use hovercraft_core::id::NodeId;
 use hovercraft_core::snapshot::{MemorySnapshotStore, SnapshotStore};
 use hovercraft_core::storage::{StorageError, Stored};
-use hovercraft_core::table::DurableSnapshotStore;
-use hovercraft_core::table::load_newest;
+use hovercraft_core::table::{DurableSnapshotStore, load_newest};
+use hovercraft_storage::directory::SNAPSHOTS;
 use hovercraft_storage::space::free_at_start;
 
-pub use fit::DataIncompatibility;
-pub(super) use fit::{Stamp, check_data, versions_of};
-pub(super) use identity::Unidentified;
-pub use rehearsal::{StoredState, TrialService, rehearse};
-pub use restore::{RestoreNodeError, check_restore, restore};
-pub(super) use stale_store::StaleStoreMark;
-
-use rehearsal::check_writable;
-
 use super::error::StartError;
-use crate::config::{ClusterConfig, NodeEntry};
 use crate::storage::snapshot_store::FileSnapshotStore;
 use crate::storage::{DiskJournal, DiskStorage, Tables};
-
-/// Checks that `node` can start with this configuration, and returns the node's own entry in the
-/// configured list of nodes.
-pub(super) fn own_entry(config: &ClusterConfig, node: NodeId) -> Result<NodeEntry, StartError> {
-    config.validate()?;
-    config.check_own_name(node)?;
-    Ok(*config.entry(node).ok_or_else(|| config.no_such_node(node))?)
-}
-
-/// Loads the node's newest intact saved state, from a snapshot file or from the on-disk `tables`.
-/// Returns `stored`, the contents of the node's write-ahead log, with that state added.
-fn with_snapshot(
-    mut stored: Stored,
-    snapshot_store: &mut FileSnapshotStore,
-    tables: &Tables,
-) -> Result<Stored, StartError> {
-    load_newest(snapshot_store, tables.store(), &mut stored)?;
-    Ok(stored)
-}
 
 /// The data with which a node starts: its stored state, its snapshot store, and for a durable node
 /// the reader of its journal and its tables.
@@ -59,13 +24,13 @@ pub(super) fn load(
     node: NodeId,
     loaded: Option<(DiskStorage, Stored)>,
 ) -> Result<(Data, Option<DiskStorage>), StartError> {
-    let Some((mut journal, stored)) = loaded else {
+    let Some((mut journal, mut stored)) = loaded else {
         return Ok(((Stored::default(), Box::new(MemorySnapshotStore::new()), None), None));
     };
-    let path = config.node_dir(node)?.join(restore::SNAPSHOTS);
+    let path = config.node_dir(node)?.join(SNAPSHOTS);
     let mut snapshot_store = FileSnapshotStore::open(journal.files(), &path, journal.safety())?;
     let tables = Tables::open(&path, journal.identity().boot_id, config.limits.cache_bytes())?;
-    let mut stored = with_snapshot(stored, &mut snapshot_store, &tables)?;
+    load_newest(&mut snapshot_store, tables.store(), &mut stored)?;
     free_at_start(&mut journal, &mut snapshot_store, tables.store(), &mut stored)?;
     // The core would stop too, but only after the service has loaded its state and the WAL has grown.
     // It does run if a received snapshot replaces the log, because its first batch then frees the WAL.

@@ -1,23 +1,52 @@
 //! The loop of the network thread. It fulfils the driver's part of the contract in
 //! [`hovercraft_core::node`].
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use hovercraft_config::ClusterConfig;
+use hovercraft_core::service::{Machine, Versions};
+use hovercraft_core::start::Startup;
+use hovercraft_core::storage::Stored;
 use hovercraft_platform::thread::run_soon;
 use r2p2::Instant;
 
-use super::error::NodeError;
+use super::data;
+use super::error::{NodeError, StartError};
 use super::group::Group;
-use super::process::Process;
-use super::running::Stopper;
+use super::process::{Endpoint, Process};
+use super::role_watch::Publisher;
+use super::stamp::Stamp;
+use super::stopper::Stopper;
+use crate::storage::DiskStorage;
 
 /// Longest time that a stopping node waits for a quorum to confirm its latest state hash, which
 /// also covers its last replies to clients.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_millis(100);
 
+/// The parts of a starting node that exist before it knows its identity as a cluster member.
+pub struct Parts {
+    /// The configuration of the cluster.
+    pub config: ClusterConfig,
+    /// The service, in its initial state.
+    pub service: Box<dyn Machine>,
+    /// The versions of the service that this program can execute.
+    pub versions: Arc<Versions>,
+    /// The stamp of a durable node, which is written once its data is loaded.
+    pub stamp: Option<Stamp>,
+    /// The keys and the sockets.
+    pub endpoint: Endpoint,
+    /// Tells the program about the node's role and readiness.
+    pub publisher: Publisher,
+    /// Tells the node when to stop.
+    pub stopper: Stopper,
+    /// Returns the counters that the program adds to each status report, such as those of its log output.
+    pub process_counters: fn() -> Vec<(String, u64)>,
+}
+
 /// The event loop of the network thread. Each iteration reads the sockets, lets this node's replica
 /// handle the input, and waits.
-pub(super) struct Driver {
+pub struct Driver {
     /// The sockets and the journal of the node. This field is declared first so that it is dropped
     /// first: other members then learn of a stop before `group` frees its memory.
     process: Process,
@@ -38,12 +67,27 @@ enum Phase {
 }
 
 impl Driver {
-    pub(super) fn new(process: Process, group: Group, stopper: Stopper) -> Self {
-        Self { process, group, stopper, phase: Phase::Running }
+    /// Loads the node's data, and starts all its threads but the network thread. `store` is the opened
+    /// WAL of a durable node, with its contents.
+    ///
+    /// # Errors
+    /// The error says why the node cannot start, and what to do about it.
+    pub fn new(parts: Parts, startup: Startup, store: Option<(DiskStorage, Stored)>) -> Result<Self, StartError> {
+        let Parts { config, service, versions, stamp, mut endpoint, publisher, stopper, process_counters } = parts;
+        let member = startup.identity.member;
+        let boot_id = startup.identity.boot_id;
+
+        let (data, journal) = data::load(&config, member.node(), store)?;
+        stamp.iter().for_each(Stamp::write);
+
+        let tables = data.2.as_ref().map(|(_, tables)| Arc::clone(tables.activity()));
+        let group = Group::start(&config, startup, data, (service, versions, stamp), publisher, &mut endpoint)?;
+        let process = Process::start(endpoint, &config, member, boot_id, journal, tables, process_counters)?;
+        Ok(Self { process, group, stopper, phase: Phase::Running })
     }
 
     /// Runs until the node is asked to stop or fails.
-    pub(super) fn run(mut self, realtime: bool) -> Result<(), NodeError> {
+    pub fn run(mut self, realtime: bool) -> Result<(), NodeError> {
         // Other nodes wait for this thread's votes and acknowledgements.
         run_soon(realtime);
         let result = self.turns();

@@ -3,6 +3,9 @@
 use std::io;
 use std::path::PathBuf;
 
+use hovercraft_config::ConfigError;
+use hovercraft_config::bind::BindError;
+use hovercraft_config::keys::KeyError;
 use hovercraft_core::applier::{ApplyPanic, RestoreError};
 use hovercraft_core::id::NodeId;
 use hovercraft_core::node::StopReason;
@@ -11,12 +14,9 @@ use hovercraft_core::storage::StorageError;
 use hovercraft_multicast::fan_out::{JoinError, SenderError};
 use r2p2_udp::SetupError;
 
-use super::startup::DataIncompatibility;
+use super::incompatibility::DataIncompatibility;
 use crate::client::ConnectError;
-use crate::config::ConfigError;
-use crate::keys::KeyError;
 use crate::metrics::MetricsError;
-use crate::network::bind::BindError;
 use crate::storage::{DiskTooSmall, NoEngines};
 
 /// Reason why a node cannot be started. Every message says what to do.

@@ -55,7 +55,7 @@ impl Shared {
 /// The sending end of the channel on which the network thread publishes the node's Raft role.
 /// Dropping it ends all [`RoleChanges`] subscriptions.
 #[derive(Debug)]
-pub(super) struct Publisher {
+pub struct Publisher {
     shared: Arc<Shared>,
     published: Role,
 }
@@ -63,10 +63,10 @@ pub(super) struct Publisher {
 /// The reading end of the channel through which a node publishes its Raft role and its readiness to
 /// the program that runs it.
 #[derive(Clone, Debug)]
-pub(super) struct RoleWatch(Arc<Shared>);
+pub struct RoleWatch(Arc<Shared>);
 
 /// Creates the publishing and the reading side, for a node that begins as a follower.
-pub(super) fn channel(clock: Clock) -> (Publisher, RoleWatch) {
+pub fn channel(clock: Clock) -> (Publisher, RoleWatch) {
     let role = Role::Follower;
     let state = State { role, number: 1, has_ended: false, wakers: BTreeMap::new(), readers: 0 };
     let shared = Arc::new(Shared {
@@ -83,7 +83,7 @@ pub(super) fn channel(clock: Clock) -> (Publisher, RoleWatch) {
 impl Publisher {
     /// Publishes the node's Raft role to the program that runs the node. Also publishes
     /// `ready_until`, the time until which the node counts as caught up; `None` if it is not ready.
-    pub(super) fn publish(&mut self, role: Role, ready_until: Option<Instant>) {
+    pub fn publish(&mut self, role: Role, ready_until: Option<Instant>) {
         // Only this thread writes the number, so it needs no atomic addition.
         self.shared.turns.store(self.shared.turns.load(Ordering::Relaxed) + 1, Ordering::Relaxed);
         let nanos = ready_until.map_or(0, |at| at.as_nanos().max(1));
@@ -115,7 +115,8 @@ impl Drop for Publisher {
 }
 
 impl RoleWatch {
-    pub(super) fn is_leader(&self) -> bool {
+    /// Whether the node is the leader, as far as it knows.
+    pub fn is_leader(&self) -> bool {
         self.0.leads.load(Ordering::Relaxed)
     }
 
@@ -123,12 +124,14 @@ impl RoleWatch {
         self.0.turns.load(Ordering::Relaxed)
     }
 
-    pub(super) fn caught_up(&self) -> bool {
+    /// Whether the node is ready now, by the time that it has last published.
+    pub fn caught_up(&self) -> bool {
         let at = self.0.ready_until.load(Ordering::Relaxed);
         at > 0 && self.0.clock.now() <= Instant::from_nanos(at)
     }
 
-    pub(super) fn role_changes(&self) -> RoleChanges {
+    /// Subscribes to the roles of the node.
+    pub fn role_changes(&self) -> RoleChanges {
         let mut state = self.0.lock();
         state.readers += 1;
         RoleChanges { shared: Arc::clone(&self.0), reader: state.readers, seen: 0 }

@@ -82,7 +82,7 @@ fn set(directory: &Path, me: MemberId, proof: StaleStore) -> io::Result<()> {
 
 /// Writes a marker file that flags the data in `directory` as damaged. The marker applies to the
 /// generation (incarnation) `of` of the node's storage, and to all earlier generations.
-pub(super) fn set_damaged(directory: &Path, Incarnation(of): Incarnation) -> Result<(), StorageError> {
+pub fn set_damaged(directory: &Path, Incarnation(of): Incarnation) -> Result<(), StorageError> {
     let text = format!("{of} {DAMAGED}\nThe data in this directory is damaged. The node is setting it aside.");
     write(directory, &text).map_err(io_error)
 }
@@ -101,7 +101,7 @@ fn write(directory: &Path, text: &str) -> io::Result<()> {
 /// damaged. `None` if there is no such file. Otherwise returns the data's incarnation, which
 /// numbers the node's successive stores, and another member's proof that the data is stale. Damaged
 /// data has no proof.
-pub(super) fn read(directory: &Path) -> Result<Option<(Incarnation, Option<StaleStore>)>, StorageError> {
+pub fn read(directory: &Path) -> Result<Option<(Incarnation, Option<StaleStore>)>, StorageError> {
     let bytes = match fs::read(directory.join(MARK)) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         bytes => bytes.map_err(io_error)?,
@@ -127,14 +127,14 @@ pub(super) fn read(directory: &Path) -> Result<Option<(Incarnation, Option<Stale
 }
 
 /// Removes the marker file that flags the data in `directory` as stale or damaged.
-pub(super) fn remove(directory: &Path) -> io::Result<()> {
+pub fn remove(directory: &Path) -> io::Result<()> {
     fs::remove_file(directory.join(MARK))?;
     File::open(directory)?.sync_all()
 }
 
 /// Moves the node's data into a new subdirectory where nothing uses it, and returns the path of
 /// that subdirectory. The subdirectory is named after `of`, the generation number of the data.
-pub(super) fn set_aside(directory: &Path, of: Incarnation, safety: Safety) -> Result<PathBuf, StorageError> {
+pub fn set_aside(directory: &Path, of: Incarnation, safety: Safety) -> Result<PathBuf, StorageError> {
     let mut names = data_in(directory)?;
     // Without its manifest, the rest of an interrupted move does not count as a store.
     names.sort_by_key(|name| name != hovercraft_storage::directory::MANIFEST);
@@ -152,7 +152,7 @@ pub(super) fn set_aside(directory: &Path, of: Incarnation, safety: Safety) -> Re
 
 /// Name prefix of the directories into which a node moves its data when that data has turned out to
 /// be outdated or damaged.
-const ASIDE: &str = crate::storage::STALE_STORE;
+const ASIDE: &str = hovercraft_storage::directory::STALE_STORE;
 
 #[cfg(test)]
 mod tests {
@@ -161,7 +161,7 @@ mod tests {
     #[test]
     fn a_mark_is_read_back_and_the_data_is_kept_aside() {
         let directory =
-            std::env::temp_dir().join(format!("hovercraft-stale-store-{:016x}", crate::system::entropy::draw()));
+            std::env::temp_dir().join(format!("hovercraft-stale-store-{:016x}", hovercraft_platform::entropy::draw()));
         fs::create_dir(&directory).unwrap();
         assert_eq!(read(&directory), Ok(None));
         for proof in [StaleStore::RolledBack { by: NodeId(3), stored: 40 }, StaleStore::Superseded { by: NodeId(3) }] {

@@ -10,16 +10,21 @@ use std::path::Path;
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 
+use hovercraft_config::trusted::{self, Untrusted};
+use hovercraft_core::file_system::{Access, Background, Database, File, FileSystem, Files, Kind, PAGE};
 use hovercraft_core::storage::{DiskSpace, StorageError, io_error};
 use hovercraft_platform::file::{disk_space, drop_cache};
-use hovercraft_storage::file_system::{Access, Background, Database, File, FileSystem, Kind, PAGE};
 
 use super::engines;
-use crate::trusted::{self, Untrusted};
+
+/// Returns the file system of this machine.
+pub fn files() -> Files {
+    Arc::new(OsFileSystem)
+}
 
 /// The file system of this machine.
 #[derive(Debug)]
-pub(super) struct OsFileSystem;
+struct OsFileSystem;
 
 /// A locked directory, which is unlocked explicitly when dropped. Closing the file may not release
 /// the lock, because a child process shares it until its `exec`.

@@ -3,33 +3,26 @@
 //! That crate decides what is written and when it is synced. This module only makes the system
 //! calls.
 
+mod activity;
 mod engines;
 mod file_system;
 mod space;
 mod tables;
 
 use std::path::Path;
-use std::sync::Arc;
 
 use hovercraft_core::storage::StorageError;
+use hovercraft_platform::entropy;
 pub use hovercraft_storage::LAYOUTS;
 use hovercraft_storage::directory;
-pub(crate) use hovercraft_storage::directory::{STALE_STORE, is_of_volume, parent};
-use hovercraft_storage::file_system::Files;
 pub use hovercraft_storage::{DiskJournal, DiskStorage, Safety, StoreConfig, backups, snapshot_store};
 
-pub(crate) use self::engines::installed as engines;
-pub use self::engines::{Engines, NoEngines, install};
+pub use self::activity::Activity;
+pub use self::engines::{Engines, NoEngines, install, installed as engines};
+pub use self::file_system::files;
 pub(crate) use self::space::describe_set_aside;
 pub use self::space::{DiskTooSmall, check_disk_size, describe_full_disk};
-pub use self::tables::Activity;
-pub(crate) use self::tables::Tables;
-use crate::system::entropy;
-
-/// Returns the file system of this machine.
-pub fn files() -> Files {
-    Arc::new(file_system::OsFileSystem)
-}
+pub use self::tables::Tables;
 
 /// Returns the configuration of a store on this machine, with a new random seed.
 pub fn store_config(safety: Safety) -> StoreConfig {
@@ -37,19 +30,19 @@ pub fn store_config(safety: Safety) -> StoreConfig {
 }
 
 /// Checks that no other user can change a directory or its contents. A missing directory passes.
-pub(crate) fn check_trusted(path: &Path) -> Result<(), StorageError> {
+pub fn check_trusted(path: &Path) -> Result<(), StorageError> {
     files().check_trusted(path)
 }
 
 /// Creates a directory and its missing parents on this machine's file system; see
 /// [`directory::create_directory`].
-pub(crate) fn create_directory(path: &Path, safety: Safety) -> Result<(), StorageError> {
+pub fn create_directory(path: &Path, safety: Safety) -> Result<(), StorageError> {
     directory::create_directory(&files(), path, safety)
 }
 
 /// Returns the names of the files in a directory, without those that an empty volume may contain;
 /// see [`directory::names_in`].
-pub(crate) fn data_in(path: &Path) -> Result<Vec<String>, StorageError> {
+pub fn data_in(path: &Path) -> Result<Vec<String>, StorageError> {
     directory::names_in(&files(), path)
 }
 

@@ -15,12 +15,12 @@ use std::io;
 use std::path::Path;
 
 use bytes::{BufMut, Bytes};
+use hovercraft_core::file_system::{Access, File, Files};
 use hovercraft_core::id::{LogIndex, Term};
 use hovercraft_core::snapshot::{CHUNK_LEN, Chunk, SnapshotInfo};
 use hovercraft_core::storage::{StorageError, io_error};
 
 use crate::codec::checksum;
-use crate::file_system::{Access, File, Files};
 
 const MAGIC: &[u8; 8] = b"hcraftsn";
 /// Version of the format that this program writes.

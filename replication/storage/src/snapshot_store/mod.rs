@@ -15,6 +15,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use bytes::BufMut;
+use hovercraft_core::file_system::{Access, File, Files, Kind};
 use hovercraft_core::id::{LogIndex, Term};
 use hovercraft_core::service::SnapshotView;
 use hovercraft_core::snapshot::reception::Reception;
@@ -29,7 +30,6 @@ pub use self::format::{SUFFIX as SNAPSHOT_SUFFIX, file_name};
 use self::writer::{GradualWriter, SYNC_EVERY};
 use crate::Safety;
 use crate::directory::{create_directory, is_of_volume, lock, names_in, parent};
-use crate::file_system::{Access, File, Files, Kind};
 use crate::space::check_growth;
 
 const TAKING: &str = "taking.part";

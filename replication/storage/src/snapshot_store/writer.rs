@@ -3,10 +3,10 @@
 use std::path::Path;
 
 use bytes::BufMut;
+use hovercraft_core::file_system::{File, Files};
 use hovercraft_core::storage::{StorageError, io_error};
 
 use super::format::SLOT_LEN;
-use crate::file_system::{File, Files};
 use crate::space::check_growth;
 
 /// Number of bytes after which a snapshot file is synced while it is written, whatever the

@@ -52,6 +52,7 @@ use std::ops::{Range, RangeInclusive};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use hovercraft_core::file_system::{Access, File, Files, PAGE};
 use hovercraft_core::id::{GroupId, LogIndex, NodeId, Term};
 use hovercraft_core::start::{Data, Identity};
 use hovercraft_core::storage::{DiskSpace, Persist, Storage, StorageError, Stored, Terms, io_error};
@@ -65,7 +66,6 @@ use crate::directory::{
     SNAPSHOTS, create_directory, lock, manifest_path, names_in, remove_file, remove_segment, segment_path, segments_in,
     spare_path,
 };
-use crate::file_system::{Access, File, Files, PAGE};
 use crate::index::{Extent, IndexWriter};
 use crate::manifest::{Manifest, ManifestKey};
 use crate::record::{self, RECORD_HEADER_LEN, SAFETY_MARKER, SEGMENT_HEADER_LEN, SegmentHeader};

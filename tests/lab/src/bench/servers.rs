@@ -22,7 +22,7 @@ const PACE: Duration = Duration::from_millis(50);
 pub(super) fn spawn(mut command: Command, directory: &Path, placement: &PlacementArgs) -> Result<Process, Failure> {
     let program = command.get_program().to_owned();
     let cannot = |error| Failure::new(format!("cannot start {}: {error}", program.display()));
-    hovercraft_runtime::trusted::create_directory(directory).map_err(cannot)?;
+    hovercraft_config::trusted::create_directory(directory).map_err(cannot)?;
     command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     placement.on_node_cores(|| Process::spawn(&mut command))?.map_err(cannot)
 }
@@ -34,7 +34,7 @@ pub(super) struct Scratch(PathBuf);
 impl Scratch {
     pub(super) fn new() -> Result<Self, Failure> {
         let path = std::env::temp_dir().join(format!("hovercraft-peers-{}", std::process::id()));
-        hovercraft_runtime::trusted::create_directory(&path)
+        hovercraft_config::trusted::create_directory(&path)
             .map_err(|error| Failure::new(format!("cannot create the directory {}: {error}", path.display())))?;
         Ok(Self(path))
     }

@@ -27,10 +27,11 @@ use hovercraft_commands::output::{EXIT_FAILED, Failure, grouped, say, short_byte
 use hovercraft_commands::processes::{Events, Process};
 use hovercraft_commands::status::counter;
 use hovercraft_commands::up::{DurabilityArg, ModeArg};
+use hovercraft_config::ClientOptions;
 use hovercraft_core::NodeId;
 use hovercraft_core::node::StatusReport;
 use hovercraft_platform::{process, thread};
-use hovercraft_runtime::client::{ClientOptions, Outcome};
+use hovercraft_runtime::client::Outcome;
 use r2p2::Instant;
 use r2p2_udp::Clock;
 use serde_json::{Value, json};

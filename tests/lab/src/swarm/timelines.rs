@@ -23,6 +23,7 @@ use hovercraft_core::service::encode;
 use hovercraft_core::snapshot::{Opened, SnapshotStore as _};
 use hovercraft_core::storage::StorageError;
 use hovercraft_core::{ClusterId, LogIndex, Mode, Node, NodeId};
+use hovercraft_simulated_disk::{Loss, SimulatedDisk};
 use hovercraft_storage::Safety;
 use hovercraft_storage::backups::{Backup, choose};
 use hovercraft_storage::snapshot_store::FileSnapshotStore;
@@ -31,7 +32,6 @@ use r2p2::client::Route;
 use rand::Rng;
 use rand::rngs::SmallRng;
 use rand::seq::{IndexedRandom, SliceRandom};
-use simulator::file_system::{Loss, SimulatedDisk};
 
 use super::ledger::{Audit, Ledger};
 use simulator::checkers::Violation;

@@ -15,8 +15,8 @@ use chaos::schedule::Kind;
 use chaos::setup::{Datapaths, Network, Overrides, Setup};
 use chaos::{SKIPPED, lab};
 use clap::Parser;
+use hovercraft_config::{Durability, FanOut};
 use hovercraft_core::Mode;
-use hovercraft_runtime::config::{Durability, FanOut};
 use signal_hook::consts::{SIGINT, SIGTERM};
 use system_tests::{program, signal};
 

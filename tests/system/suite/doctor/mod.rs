@@ -11,8 +11,8 @@ use std::ffi::OsString;
 use std::fs;
 use std::process::Command;
 
+use hovercraft_config::keys::create_cluster;
 use hovercraft_platform::file::disk_space;
-use hovercraft_runtime::keys::create_cluster;
 use system_tests::disks::Disks;
 use system_tests::multicast_works;
 

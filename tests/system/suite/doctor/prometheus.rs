@@ -8,7 +8,7 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
-use hovercraft_runtime::config::{ClusterConfig, NodeEntry};
+use hovercraft_config::{ClusterConfig, NodeEntry};
 use r2p2_udp::wall_time;
 use serde_json::json;
 

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::{env, fs};
 
-use hovercraft_runtime::config::{ClusterConfig, Durability};
+use hovercraft_config::{ClusterConfig, Durability};
 use system_tests::nodes::Nodes;
 use system_tests::{Process, finish, program, run, unicast_config, until};
 

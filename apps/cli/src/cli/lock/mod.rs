@@ -10,7 +10,9 @@ use std::sync::mpsc::{self, Receiver};
 use std::time::Duration;
 
 use hovercraft::Instant;
-use hovercraft::client::{Client, ClientOptions, Event, Kind, LastError, NotExecuted, Outcome, PipelinedClient};
+use hovercraft::client::{
+    Client, ClientOptions, ConnectError, Event, Kind, LastError, NotExecuted, Outcome, PipelinedClient,
+};
 use hovercraft::command::{ClusterArgs, Failure, say, tell};
 use hovercraft::service::{decode, encode};
 use hovercraft_commands::command::{Table, is_ignored, overloaded};
@@ -131,7 +133,7 @@ pub(crate) fn run(args: Args) -> Result<ExitCode, Failure> {
         session_expiry: Some(args.lease),
         // A repeated request begins a later lease than an old one that is answered at last.
         give_up: args.lease / 3,
-        ..options.with_interface::<Locks>()?
+        ..options.with_interface::<Locks>().map_err(ConnectError::Types)?
     };
     let may_wait = args.wait != Some(Duration::ZERO);
     let claim = Claim::new(name, owner(), args.lease, may_wait);
@@ -247,7 +249,7 @@ impl Holder {
         })?;
         ignore_sent_faults();
         // A blocked standard error must not delay the signals.
-        hovercraft_runtime::log_output::start();
+        hovercraft_control::log_output::start();
         let result = self.supervise(&mut command);
         if result.is_err() {
             command.kill();

@@ -56,7 +56,7 @@ pub(super) fn run(args: &Args) -> Result<()> {
         return Err("the chart shows YCSB-E; add `e` to --workloads".into());
     }
     let directory = std::env::temp_dir().join(format!("hovercraft-redis-bench-{}", std::process::id()));
-    hovercraft_runtime::trusted::create_directory(&directory)?;
+    hovercraft_config::trusted::create_directory(&directory)?;
     let result = compare(args, &directory);
     _ = fs::remove_dir_all(&directory);
     result
@@ -80,7 +80,7 @@ fn compare(args: &Args, directory: &Path) -> Result<()> {
     }
     if let Some(path) = &args.chart {
         let labels = Labels { title: "YCSB-E", x: "nodes", y: "relative to one Redis" };
-        hovercraft_runtime::trusted::write(path, chart::lines(labels, &lines, None)?)?;
+        hovercraft_config::trusted::write(path, chart::lines(labels, &lines, None)?)?;
     }
     Ok(())
 }

@@ -15,9 +15,10 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
 use bytes::Bytes;
+use hovercraft_config::ClientOptions;
 use hovercraft_core::client::{Contacts, Endpoint, LastError, Receivers};
 use hovercraft_multicast::fan_out::{Group, SenderError};
-use hovercraft_runtime::client::{ClientOptions, ConnectError, Kind, Outcome};
+use hovercraft_runtime::client::{ConnectError, Kind, Outcome};
 use r2p2::client::ClientConfig;
 use r2p2::{Address, Instant};
 use r2p2_udp::{Clock, SetupError};
@@ -427,7 +428,7 @@ mod tests {
     /// The cluster is silent, so no session opens and no operation is sent.
     #[test]
     fn operations_that_were_never_sent_can_be_repeated_until_the_limit_of_silence() {
-        use hovercraft_runtime::config::{ClusterConfig, FanOut, LocalPorts};
+        use hovercraft_config::{ClusterConfig, FanOut, LocalPorts};
 
         let silent = UdpSocket::bind("127.0.0.1:0").expect("a free port");
         let mut config = ClusterConfig::local(1, &LocalPorts::default());

@@ -4,10 +4,10 @@
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
+use hovercraft_config::ClusterConfig;
+use hovercraft_control::node::StoredState;
 use hovercraft_core::NodeId;
 use hovercraft_core::service::{Descriptor, Fit};
-use hovercraft_runtime::config::ClusterConfig;
-use hovercraft_runtime::node::StoredState;
 use hovercraft_runtime::storage::backups::Backup;
 use hovercraft_runtime::storage::files;
 use hovercraft_runtime::storage::snapshot_store::FileSnapshotStore;

@@ -8,7 +8,9 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use hovercraft_runtime::client::{ConnectError, Frontend, LastError, Operator};
+use hovercraft_config::Frontend;
+use hovercraft_control::admin::Operator;
+use hovercraft_runtime::client::{ConnectError, LastError};
 use hyper::http::request::Parts;
 use hyper::{Method, Response, StatusCode};
 use tokio::sync::watch;

@@ -10,10 +10,10 @@ use std::time::Duration;
 
 use crate::tls::Tls;
 use hovercraft_commands::AnyApp;
+use hovercraft_config::ClientOptions;
+use hovercraft_config::keys::KeySource;
 use hovercraft_platform::network::{is_own_connection, limit_unsent_bytes, limit_write_stalls};
 use hovercraft_platform::process::raise_open_files;
-use hovercraft_runtime::client::ClientOptions;
-use hovercraft_runtime::keys::KeySource;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioIo, TokioTimer};

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::sync::Arc;
 
-use hovercraft_runtime::file_watch::FileWatch;
-use hovercraft_runtime::keys::KeySource;
+use hovercraft_config::file_watch::FileWatch;
+use hovercraft_config::keys::KeySource;
 use hyper::header::AUTHORIZATION;
 use hyper::{HeaderMap, StatusCode};
 
@@ -91,7 +91,7 @@ impl Tokens {
 
 fn read(path: &Path, keys_max: usize) -> Result<Table, String> {
     let directory = path.parent().unwrap_or(Path::new(""));
-    parse(&hovercraft_runtime::trusted::read_credentials(path, true)?, directory, keys_max)
+    parse(&hovercraft_config::trusted::read_credentials(path, true)?, directory, keys_max)
         .map_err(|why| format!("{}: {why}", path.display()))
 }
 

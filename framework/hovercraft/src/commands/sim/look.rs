@@ -61,6 +61,6 @@ impl RecordingArgs {
 }
 
 fn write(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
-    hovercraft_runtime::trusted::write(path, bytes)
+    hovercraft_config::trusted::write(path, bytes)
         .map_err(|error| Failure::new(format!("cannot write {}: {error}", path.display())))
 }

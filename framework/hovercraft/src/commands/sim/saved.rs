@@ -37,7 +37,7 @@ impl Saved {
     pub(super) fn open(path: &Path, seed: Option<u64>, overrides: &Overrides, new_seed: u64) -> Result<Self, Failure> {
         let (path, overrides) = (path.to_owned(), overrides.to_string());
         let shown = path.display().to_string();
-        let text = match hovercraft_runtime::trusted::read_to_string(&path) {
+        let text = match hovercraft_config::trusted::read_to_string(&path) {
             Ok(text) => text,
             Err(error) if error.kind() == ErrorKind::NotFound => {
                 let new = Self { path, seed: seed.unwrap_or(new_seed), overrides, ..Self::default() };
@@ -101,7 +101,7 @@ impl Saved {
     pub(super) fn save(&self) -> Result<(), Failure> {
         let json = json!(self);
         let part = self.path.with_extension("part");
-        let written = hovercraft_runtime::trusted::write(&part, format!("{json:#}\n"))
+        let written = hovercraft_config::trusted::write(&part, format!("{json:#}\n"))
             .and_then(|()| std::fs::rename(&part, &self.path));
         written.map_err(|error| Failure::new(format!("cannot write {}: {error}", self.path.display())))
     }

@@ -9,9 +9,11 @@ use std::ops::Bound;
 use std::os::unix::fs::FileExt as _;
 use std::path::PathBuf;
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
-use hovercraft_core::table::{MemoryVersion, Scan};
-use hovercraft_runtime::entropy;
+use bytes::Bytes;
+use hovercraft_core::table::{MemoryVersion, Scan, TableSize};
+use hovercraft_platform::entropy;
 
 use super::*;
 
@@ -143,7 +145,7 @@ fn the_engine_agrees_with_its_model_and_old_versions_stay() {
     let failure = StorageError::Damaged("a read has failed".to_owned());
     assert_eq!(engine.commit(&mut |batch| change(batch, 40).and(Err(failure.clone()))), Err(failure));
     assert!(earlier.drain(..).all(|(version, rounds)| has_rounds(&*version, rounds)));
-    assert!(engine.tree.progress().steps > 10 && scrub(&engine).is_ok());
+    assert!(engine.tree.steps() > 10 && scrub(&engine).is_ok());
     assert!(matches!(place.open(true), Err(StorageError::InUse(_))));
     drop(engine);
 

@@ -94,7 +94,7 @@ impl Table {
     fn await_available(&self, bytes: u64) {
         let tree = &self.engine.tree;
         let guard = Duration::from_secs(120);
-        drop(tree.changed.wait_timeout_while(tree.progress(), guard, |_| self.available() < bytes));
+        tree.observe(guard, || self.available() < bytes);
         self.await_idle();
         assert!(self.available() >= bytes, "{} bytes are free", self.available());
     }
@@ -179,7 +179,7 @@ fn pinned_files_are_not_copied_on_a_tight_disk_and_delay_no_commit() {
     let view = table.engine.version();
     table.overwrite(4);
     table.await_idle();
-    assert_eq!(table.engine.tree.progress().steps, 0);
+    assert_eq!(table.engine.tree.steps(), 0);
 
     drop(view);
     table.await_available(DISK.reserve() + DISK.floor() / 2);

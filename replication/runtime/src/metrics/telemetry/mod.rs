@@ -22,8 +22,8 @@ mod recorder;
 mod stopwatch;
 mod trace;
 
-pub(crate) use recorder::{OperationCounters, Recorder};
-pub use recorder::{STAGES, TOTAL, stage_name};
+pub(crate) use recorder::Recorder;
+pub use recorder::{OperationCounters, STAGES, TOTAL, stage_name};
 pub(crate) use stopwatch::{StageTimes, Stopwatch};
 pub(crate) use trace::ClientTracer;
 pub use trace::TRACE_TARGET;

@@ -27,7 +27,7 @@ const LOG_INTERVAL: Duration = Duration::from_secs(1);
 
 r2p2::counters! {
     /// Counters of the operations that a node has answered.
-    pub(crate) struct OperationCounters;
+    pub struct OperationCounters;
 
     /// Operations that took at least `telemetry.slow_operation_ms`.
     slow,

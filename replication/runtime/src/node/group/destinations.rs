@@ -4,7 +4,7 @@ use hovercraft_core::id::MemberId;
 use hovercraft_core::membership::Membership;
 use r2p2::Address;
 
-use crate::config::{ClusterConfig, FanOut};
+use hovercraft_config::{ClusterConfig, FanOut};
 
 /// The addresses to which a node sends a message for all other members. With multicast, this is the
 /// group's multicast address. Otherwise they are the addresses of the other members and of the

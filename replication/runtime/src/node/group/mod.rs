@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, SystemTime};
 
+use hovercraft_config::{ClusterConfig, Durability};
 use hovercraft_core::applier::{Applier, ApplierConfig};
 use hovercraft_core::config::{Mode, NodeConfig};
 use hovercraft_core::id::MemberId;
@@ -19,6 +20,7 @@ use hovercraft_core::node::{CounterValue, Destination, Node, Output, StatusRepor
 use hovercraft_core::service::{Machine, UnixTime, Versions};
 use hovercraft_core::start::{Identity, Startup};
 use hovercraft_core::storage::{Journal, MemoryJournal};
+use hovercraft_platform::entropy;
 use hovercraft_platform::machine::uptime;
 use hovercraft_platform::process::build_id;
 use prost::Message as _;
@@ -31,13 +33,13 @@ use execution::{Execution, Inline, OnPanic, Progress, Setup, Threaded, default_w
 use snapshot_store::SnapshotThread;
 use status_requests::StatusRequests;
 
+use super::data::Data;
 use super::error::{NodeError, StartError};
 use super::process::{Endpoint, NetworkChange, Process, REQUESTS};
 use super::role_watch::Publisher;
-use super::startup::{StaleStoreMark, Stamp};
-use crate::config::{ClusterConfig, Durability, Threads};
+use super::stale_store::StaleStoreMark;
+use super::stamp::Stamp;
 use crate::metrics::telemetry::{Recorder, Stopwatch};
-use crate::system::entropy;
 
 /// Maximum age of the node core's wall-clock reading when a request arrives. Updating it only at
 /// timeouts is not enough, because an unreplicated node may have none.
@@ -77,7 +79,7 @@ impl Group {
     pub(super) fn start(
         config: &ClusterConfig,
         startup: Startup,
-        (stored, snapshot_store, mut durable): crate::node::startup::Data,
+        (stored, snapshot_store, mut durable): Data,
         (mut service, versions, stamp): (Box<dyn Machine>, Arc<Versions>, Option<Stamp>),
         publisher: Publisher,
         endpoint: &mut Endpoint,
@@ -141,13 +143,8 @@ impl Group {
                 tracing::warn!(node = %id, "{warning}");
             }
         }
-        let has_apply_thread = match config.threads {
-            // A slow read must not delay heartbeats.
-            _ if reads_disk => true,
-            Threads::Auto => cores >= 4,
-            Threads::One => false,
-            Threads::Two => true,
-        };
+        // A slow read must not delay heartbeats.
+        let has_apply_thread = reads_disk || config.threads.are_two(cores);
         let setup =
             Setup { applier, snapshot_store: snapshot_store.handle(), clock, waker, node: id, on_panic, recorder };
         let execution: Box<dyn Execution> = if has_apply_thread {

@@ -14,6 +14,8 @@ mod watch;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use hovercraft_config::keys::Keys;
+use hovercraft_config::{ClusterConfig, NodeEntry};
 use hovercraft_core::id::{GroupId, MemberId};
 use hovercraft_core::membership::Membership;
 use hovercraft_core::node::Histogram;
@@ -26,8 +28,9 @@ use r2p2_udp::datapath::{ReceiveBatch, TransmitBatch, Wake};
 use r2p2_udp::{Clock, Waker};
 
 pub(super) use network_changes::NetworkChange;
-pub(super) use sockets::{REQUESTS, ReplySender, Sockets, open as open_sockets, protectors};
-pub(super) use waiting::WaitingSockets;
+pub(super) use sockets::{REQUESTS, ReplySender};
+pub use sockets::{Sockets, open as open_sockets, protectors};
+pub use waiting::WaitingSockets;
 
 use arrivals::Arrivals;
 use disk::Disk;
@@ -37,9 +40,6 @@ use vitals::Vitals;
 use watch::{Hello, Watch};
 
 use super::error::{NodeError, StartError};
-use crate::config::{ClusterConfig, NodeEntry};
-use crate::keys::Keys;
-use crate::log_output;
 use crate::metrics::{LoopCounters, of_part};
 use crate::storage::{Activity, DiskStorage};
 
@@ -51,7 +51,7 @@ const CLIENT_BUDGET: usize = 512;
 const PEER_BUDGET: usize = 256;
 
 /// The keys and the open sockets of a process that is starting.
-pub(super) struct Endpoint {
+pub struct Endpoint {
     entry: NodeEntry,
     /// The keys from the cluster's key file. `None` if the configuration is insecure.
     keys: Option<Keys>,
@@ -66,7 +66,7 @@ pub(super) struct Endpoint {
 
 impl Endpoint {
     /// Loads the keys, and opens the sockets at the addresses of `entry`.
-    pub(super) fn open(config: &ClusterConfig, entry: NodeEntry) -> Result<Self, StartError> {
+    pub fn open(config: &ClusterConfig, entry: NodeEntry) -> Result<Self, StartError> {
         let clock = Clock::new();
         let keys = config.key_source().load()?;
         if keys.is_none() {
@@ -85,17 +85,17 @@ impl Endpoint {
     }
 
     /// The clock of the process. All its threads measure time from the same start.
-    pub(super) fn clock(&self) -> Clock {
+    pub fn clock(&self) -> Clock {
         self.sockets.clock()
     }
 
     /// Name of the datapath in use.
-    pub(super) fn datapath(&self) -> &'static str {
+    pub fn datapath(&self) -> &'static str {
         self.sockets.name()
     }
 
     /// Returns a handle with which another thread ends a wait of the network thread.
-    pub(super) fn waker(&self) -> Waker {
+    pub fn waker(&self) -> Waker {
         self.sockets.waker()
     }
 
@@ -144,6 +144,7 @@ pub(super) struct Process {
     to_clients: TransmitBatch,
     has_news: bool,
     counters: LoopCounters,
+    process_counters: fn() -> Vec<(String, u64)>,
 }
 
 impl Process {
@@ -157,6 +158,7 @@ impl Process {
         boot_id: u64,
         journal: Option<DiskStorage>,
         tables: Option<Arc<Activity>>,
+        process_counters: fn() -> Vec<(String, u64)>,
     ) -> Result<Self, StartError> {
         let (secrets, clock, node) = (endpoint.secrets(), endpoint.clock(), me.node());
         let Endpoint { entry, sockets, attached, .. } = endpoint;
@@ -182,6 +184,7 @@ impl Process {
             to_clients: TransmitBatch::new(),
             has_news: true,
             counters: LoopCounters::default(),
+            process_counters,
         })
     }
 
@@ -346,7 +349,7 @@ impl Process {
         counters.extend(self.disk.iter().flat_map(Disk::counters));
         counters.extend(self.watch.counters());
         counters.extend(self.vitals.counters(now));
-        counters.extend(of_part("log", log_output::counters().iter()));
+        counters.extend((self.process_counters)());
         counters
     }
 

@@ -7,6 +7,8 @@ use std::io;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use hovercraft_config::names::{Found, Names};
+use hovercraft_config::{ClusterConfig, NodeEntry};
 use hovercraft_core::id::{MemberId, NodeId};
 use hovercraft_core::membership::{Addresses, Membership};
 use hovercraft_multicast::fan_out::{Attachment, Route};
@@ -14,8 +16,7 @@ use hovercraft_platform::network::InterfaceWatch;
 use r2p2::{Address, Instant};
 
 use super::sockets::Sockets;
-use crate::config::{ClusterConfig, NodeEntry};
-use crate::network::{Found, Names, Periodic};
+use crate::periodic::Periodic;
 
 /// Number of periodic checks between two look-ups of names, while the node hears from all members.
 const LOOK_UP_EVERY: u32 = 8;

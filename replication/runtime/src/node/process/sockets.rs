@@ -4,6 +4,9 @@ use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use hovercraft_config::bind::bind;
+use hovercraft_config::keys::{KeyError, Keys};
+use hovercraft_config::{ClusterConfig, FanOut, NodeEntry};
 use hovercraft_core::membership::Addresses;
 use hovercraft_multicast::fan_out::{Attachment, SenderError};
 use r2p2::{Address, Instant};
@@ -13,10 +16,7 @@ use r2p2_udp::fault::{Faults, Faulty};
 use r2p2_udp::{Clock, Protected, Provider, Queues, Sender, Setup, SetupError, SocketOptions, Waker};
 use socket2::{Domain, Socket, Type};
 
-use crate::config::{ClusterConfig, FanOut, NodeEntry};
-use crate::keys::{KeyError, Keys};
 use crate::metrics::of_part;
-use crate::network::bind::bind;
 use crate::node::error::StartError;
 
 /// Receives client requests for this node alone, and sends all replies to clients.
@@ -39,7 +39,7 @@ const NAMES: [&str; 4] = ["requests", "group_requests", "peers", "peer_group"];
 /// The sockets of a node. They decrypt and encrypt all datagrams, unless the configuration is
 /// insecure.
 #[derive(Debug)]
-pub(crate) struct Sockets {
+pub struct Sockets {
     queues: Protected<Network<Box<dyn Datapath>>>,
     sender: Arc<dyn Sender>,
     /// Name of the datapath.
@@ -61,11 +61,7 @@ enum Network<D> {
 
 /// Returns the configurations of a node's two packet protectors, which encrypt and authenticate
 /// datagrams: for the network thread, and for the apply thread.
-pub(crate) fn protectors(
-    config: &ClusterConfig,
-    entry: &NodeEntry,
-    keys: &Keys,
-) -> Result<[ProtectorConfig; 2], KeyError> {
+pub fn protectors(config: &ClusterConfig, entry: &NodeEntry, keys: &Keys) -> Result<[ProtectorConfig; 2], KeyError> {
     let group_requests = match config.fan_out {
         FanOut::Auto => entry.requests,
         FanOut::Unicast => entry.group_requests.unwrap_or(entry.requests),
@@ -82,7 +78,7 @@ pub(crate) fn protectors(
 
 /// Opens all sockets of a node. Also returns handles of the sockets that have joined or send to a
 /// multicast group. These must be set up again when their network interface changes.
-pub(crate) fn open(
+pub fn open(
     config: &ClusterConfig,
     entry: &NodeEntry,
     clock: Clock,

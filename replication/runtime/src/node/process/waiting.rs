@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::io;
 
 use bytes::Bytes;
+use hovercraft_config::ClusterConfig;
 use hovercraft_core::membership::{Addresses, Membership};
 use hovercraft_core::start::Socket;
 use r2p2::{Address, Instant};
@@ -12,12 +13,11 @@ use r2p2_udp::datapath::{ReceiveBatch, TransmitBatch};
 use super::network_changes::{NetworkChange, NetworkChanges};
 use super::sockets::{GROUP_REQUESTS, PEER_GROUP, PEERS, REQUESTS};
 use super::{Endpoint, PEER_BUDGET};
-use crate::config::ClusterConfig;
 
 /// Reads and writes the sockets of an [`Endpoint`] while the node runs its
 /// [start](hovercraft_core::start) protocol. Meanwhile it tracks changes of the machine's
 /// addresses.
-pub(crate) struct WaitingSockets<'a> {
+pub struct WaitingSockets<'a> {
     endpoint: &'a mut Endpoint,
     network_changes: NetworkChanges,
     /// The nodes listed in the configuration. The IP routes to them determine this node's source
@@ -30,7 +30,8 @@ pub(crate) struct WaitingSockets<'a> {
 }
 
 impl<'a> WaitingSockets<'a> {
-    pub(crate) fn new(config: &ClusterConfig, endpoint: &'a mut Endpoint) -> io::Result<Self> {
+    /// Borrows the sockets of `endpoint`, and begins to track the addresses of the machine.
+    pub fn new(config: &ClusterConfig, endpoint: &'a mut Endpoint) -> io::Result<Self> {
         Ok(Self {
             network_changes: NetworkChanges::spawn(config, endpoint.entry, Vec::new())?,
             configured: Membership::of_voters(config.nodes.iter().map(|entry| (entry.member(), entry.addresses()))),
@@ -42,13 +43,13 @@ impl<'a> WaitingSockets<'a> {
     }
 
     /// The present addresses of the node.
-    pub(crate) fn addresses(&self) -> Addresses {
+    pub fn addresses(&self) -> Addresses {
         self.addresses
     }
 
     /// Reads the datagrams that have arrived, without blocking. Client requests that were multicast
     /// to the whole group are dropped.
-    pub(crate) fn read(&mut self) -> io::Result<()> {
+    pub fn read(&mut self) -> io::Result<()> {
         let (sockets, me) = (&mut self.endpoint.sockets, self.endpoint.entry.member());
         let now = sockets.clock().now();
         if self.network_changes.is_due(now) {
@@ -76,12 +77,12 @@ impl<'a> WaitingSockets<'a> {
 
     /// Takes the next datagram that `read` has buffered: the socket, the sender's address and the
     /// payload.
-    pub(crate) fn take(&mut self) -> Option<(Socket, Address, Bytes)> {
+    pub fn take(&mut self) -> Option<(Socket, Address, Bytes)> {
         self.received.pop_front()
     }
 
     /// Sends a datagram. A failure counts as its loss.
-    pub(crate) fn send(&mut self, socket: Socket, to: Address, packet: Bytes) {
+    pub fn send(&mut self, socket: Socket, to: Address, packet: Bytes) {
         let mut batch = TransmitBatch::new();
         batch.push(if socket == Socket::Peers { PEERS } else { REQUESTS }, to, packet);
         _ = self.endpoint.sockets.transmit(&mut batch);

@@ -1,12 +1,12 @@
 use hovercraft_core::snapshot::{CHUNK_LEN, MemorySnapshotStore, SnapshotStoreEvent, SnapshotStoreWork};
 use hovercraft_core::storage::MemoryJournal;
 use hovercraft_core::table::carry_out;
+use hovercraft_simulated_disk::{Loss, Trap};
 
 use super::super::format::VERSION;
 use super::super::*;
 use super::{TestSnapshotStore, content, state};
 use crate::codec::checksum;
-use crate::simulated::{Loss, Trap};
 
 /// Reads all snapshots in a directory: their indexes and contents.
 fn read_all(directory: &TestSnapshotStore) -> Result<Vec<(LogIndex, Vec<u8>)>, StorageError> {
@@ -22,7 +22,7 @@ fn an_interrupted_backup_continues_only_if_that_is_wanted() {
     let mut source = MemorySnapshotStore::new();
     let info = source.put(7, 3, b"meta", Box::new(state(2 * CHUNK_LEN))).unwrap();
     let mut chunk = |number| source.read(info.id, number).unwrap().unwrap();
-    let files = crate::simulated::SimulatedDisk::new(1).files();
+    let files = hovercraft_simulated_disk::SimulatedDisk::new(1).files();
     let open = |resumes| FileSnapshotStore::open_backups(&files, Path::new("/backup"), resumes).unwrap();
     let mut interrupted = open(true);
     interrupted.begin(info).unwrap();

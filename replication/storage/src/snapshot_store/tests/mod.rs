@@ -10,11 +10,11 @@ use hovercraft_core::id::NodeId;
 use hovercraft_core::snapshot::{CHUNK_LEN, MemorySnapshotStore, Reader, SnapshotStoreEvent, SnapshotStoreWork};
 use hovercraft_core::storage::MemoryJournal;
 use hovercraft_core::table::carry_out;
+use hovercraft_simulated_disk::SimulatedDisk;
 use proptest::prelude::*;
 
 use super::*;
 use crate::fixture::TestFile;
-use crate::simulated::SimulatedDisk;
 
 /// A simulated disk with a snapshot store in its root directory.
 struct TestSnapshotStore(SimulatedDisk);

@@ -1,7 +1,8 @@
 //! Tests of what a crash of the process or machine leaves behind.
 
+use hovercraft_core::file_system::PAGE;
+
 use super::*;
-use crate::file_system::PAGE;
 
 #[test]
 fn a_partly_created_store_is_created_again() {

@@ -14,13 +14,13 @@ use hovercraft_core::MemberId;
 use hovercraft_core::id::{GroupId, Incarnation, NodeId};
 use hovercraft_core::log::entry::ENTRY_LEN;
 use hovercraft_core::membership::{Addresses, Membership};
+use hovercraft_core::storage::starts::{Start, Starts};
 use hovercraft_core::storage::{HardState, Journal, MemoryJournal, PeerStorage, StoredRecord};
+use hovercraft_simulated_disk::{Loss, SimulatedDisk, Trap};
 
 use super::*;
 use crate::fixture::TestFile;
 use crate::record::SEGMENT_HEADER_LEN;
-use crate::simulated::{Loss, SimulatedDisk, Trap};
-use hovercraft_core::storage::starts::{Start, Starts};
 
 const N1: MemberId = MemberId::new(NodeId(1), Incarnation(1));
 
@@ -153,7 +153,7 @@ impl TestStore {
         TestFile(self.files(), segment_path(data(), number))
     }
 
-    fn database(&self) -> Arc<dyn crate::file_system::Database> {
+    fn database(&self) -> Arc<dyn hovercraft_core::file_system::Database> {
         self.files().open_database(&manifest_path(data())).unwrap()
     }
 

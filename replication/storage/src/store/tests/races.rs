@@ -3,8 +3,9 @@
 use std::io;
 use std::sync::Mutex;
 
+use hovercraft_core::file_system::{Background, Database, FileSystem, Kind};
+
 use super::*;
-use crate::file_system::{Background, Database, FileSystem, Kind};
 
 #[test]
 fn a_segment_that_is_removed_during_a_read_is_not_damage() {

@@ -5,7 +5,7 @@ use hovercraft_core::storage::journal::SCRUB_STEP_BYTES;
 use hovercraft_core::table::Store;
 
 use super::*;
-use crate::simulated::{ReadFault, table_files};
+use crate::tables::TableFiles;
 
 fn write(store: &mut DiskStorage, batches: &[Persist]) {
     batches.iter().for_each(|batch| store.write(batch).unwrap());
@@ -196,7 +196,8 @@ fn a_start_on_a_full_disk_compacts_only_a_log_that_has_the_entry_of_the_snapshot
         let directory = TestStore::new();
         let (mut store, _) = directory.load();
         write_synced(&mut store, 1, &[1, 1, 1], 10);
-        let tables = Store::open(table_files(&directory.files(), data(), &ReadFault::default()), 0).unwrap();
+        let no_tables = TableFiles::new(&directory.files(), data(), |_| unreachable!("the directory has no tables"));
+        let tables = Store::open(no_tables, 0).unwrap();
         let info = SnapshotInfo { id: 1, index: 2, term, len: 9 };
         let mut stored = Stored { snapshot: Some((info, Bytes::new())), ..store.contents.stored().clone() };
 

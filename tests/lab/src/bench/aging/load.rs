@@ -9,9 +9,10 @@ use std::time::Duration;
 use bytes::Bytes;
 use hovercraft_bench::measure::latencies::Latencies;
 use hovercraft_commands::output::Failure;
+use hovercraft_config::ClientOptions;
 use hovercraft_core::service::BoxError;
 use hovercraft_kv::Request;
-use hovercraft_runtime::client::{ClientOptions, PipelinedClient};
+use hovercraft_runtime::client::PipelinedClient;
 use r2p2::Instant;
 use r2p2::client::{Kind, NotExecuted, Outcome};
 

@@ -13,9 +13,9 @@ use hovercraft_commands::local::LocalCluster;
 use hovercraft_commands::output::Failure;
 use hovercraft_commands::place::ClusterFiles;
 use hovercraft_commands::processes::{Events, NodeCommand, Process};
+use hovercraft_config::ClientOptions;
 use hovercraft_core::NodeId;
 use hovercraft_platform::{child, process};
-use hovercraft_runtime::client::ClientOptions;
 
 use super::load::Load;
 use super::report::{History, Sample};

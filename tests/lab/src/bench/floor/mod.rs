@@ -11,8 +11,8 @@ use hovercraft_bench::progress;
 use hovercraft_bench::{document, parse_seconds};
 use hovercraft_commands::local;
 use hovercraft_commands::output::{Failure, Table, grouped, say};
+use hovercraft_config::{ClusterConfig, FanOut};
 use hovercraft_multicast::fan_out::Group;
-use hovercraft_runtime::config::{ClusterConfig, FanOut};
 use serde_json::json;
 
 use self::stations::{Floor, FloorError, Setting};

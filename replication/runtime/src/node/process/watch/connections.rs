@@ -17,6 +17,7 @@ use std::time::Duration;
 use crossbeam_channel::{Receiver, TryRecvError};
 use hovercraft_core::id::MemberId;
 use hovercraft_core::membership::MEMBERS_MAX;
+use hovercraft_platform::entropy;
 use mio::net::{TcpListener, TcpStream};
 use mio::unix::SourceFd;
 use mio::{Events, Interest, Poll, Token};
@@ -26,7 +27,6 @@ use r2p2_udp::Clock;
 use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
 
 use super::hello::{Exchange, Hello, Step};
-use crate::system::entropy;
 
 /// Maximum number of connections: two with each member, and some whose peers have not identified
 /// themselves.

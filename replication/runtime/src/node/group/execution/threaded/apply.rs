@@ -12,7 +12,6 @@ use r2p2::Instant;
 use r2p2::wire::Mark;
 use r2p2_udp::{Clock, TransmitBatch, Waker};
 
-use super::BATCH_MAX;
 use crate::metrics::telemetry::Recorder;
 use crate::node::error::NodeError;
 use crate::node::group::execution::workers::{Workers, polling};
@@ -20,6 +19,10 @@ use crate::node::group::execution::{Job, OnPanic, Progress, Report, Setup, execu
 use crate::node::group::snapshot_store::SnapshotStoreHandle;
 use crate::node::handoff::{Returner, WakeFlag};
 use crate::node::process::{REQUESTS, ReplySender};
+
+/// Number of operations and other work items at which a batch for the apply thread is full. That
+/// thread prefetches the keys for one batch at a time.
+pub(super) const BATCH_MAX: usize = 64;
 
 /// Maximum time for which the apply thread delays reporting a new applied index, if no reply is
 /// pending. It delays because a report may wake the network thread. The delay applies only to a

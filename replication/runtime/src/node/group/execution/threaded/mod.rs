@@ -17,16 +17,13 @@ use r2p2::Instant;
 use r2p2::wire::Mark;
 use r2p2_udp::{Clock, TransmitBatch};
 
-use self::apply::{ApplyThread, Item, Shared};
+use self::apply::{ApplyThread, BATCH_MAX, Item, Shared};
 use self::deferral::Deferral;
 use super::{Backlog, Execution, Job, Progress, Report, Setup};
 use crate::node::error::NodeError;
 use crate::node::handoff::{Returns, return_ring};
 use crate::node::process::ReplySender;
 
-/// Number of operations and other work items at which a batch for the apply thread is full. That
-/// thread prefetches the keys for one batch at a time.
-const BATCH_MAX: usize = 64;
 /// Maximum number of batches in the channel to the apply thread. Further work waits on the network
 /// thread.
 const BATCHES_MAX: usize = 64;

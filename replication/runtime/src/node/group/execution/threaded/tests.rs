@@ -3,22 +3,22 @@ use std::sync::{Condvar, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
-use r2p2::wire::{BundleWriter, Session};
-use r2p2::{Address, Digest, Instant};
-
-use super::*;
-use crate::config::{ClusterConfig, LocalPorts};
-use crate::metrics::telemetry::Recorder;
-use crate::node::group::execution::{OnPanic, execute, split_first};
-use crate::node::group::snapshot_store::SnapshotThread;
-use crate::node::loopback_datapath;
-use crate::node::process::Sockets;
+use hovercraft_config::{ClusterConfig, LocalPorts};
 use hovercraft_core::StateMachine;
 use hovercraft_core::applier::{Applier, ApplierConfig, Committed};
 use hovercraft_core::id::LogIndex;
 use hovercraft_core::log::entry::{Bundling, Entry, EntryKind, RequestHead};
 use hovercraft_core::service::{BoxError, Class, Context, QueryContext, Reply};
 use hovercraft_core::snapshot::MemorySnapshotStore;
+use r2p2::wire::{BundleWriter, Session};
+use r2p2::{Address, Digest, Instant};
+
+use super::*;
+use crate::metrics::telemetry::Recorder;
+use crate::node::group::execution::{OnPanic, execute, split_first};
+use crate::node::group::snapshot_store::SnapshotThread;
+use crate::node::loopback_datapath;
+use crate::node::process::Sockets;
 
 /// Limit after which a test fails instead of hanging. No test comes close to it.
 const GUARD: Duration = Duration::from_secs(60);

@@ -1,0 +1,43 @@
+//! Runs the cores of gateway, router and aggregator on threads.
+//!
+//! [`shell::start`] is generic, so a role's event loop is compiled in the crate that calls it. These
+//! functions exist to make that an optimized crate. Each fails as [`shell::start`] does.
+
+use std::net::UdpSocket;
+
+use hovercraft_multicast::aggregator::{Aggregator, AggregatorConfig, GroupConfig};
+use hovercraft_multicast::gateway::{Gateway, GatewayConfig};
+use hovercraft_multicast::router::{Router, RouterConfig};
+use hovercraft_multicast::shell::{self, RoleOptions, RoleStartError, RunningRole};
+use hovercraft_platform::entropy;
+use r2p2_udp::Clock;
+
+/// Runs a gateway on `socket`.
+pub fn run_gateway(
+    config: GatewayConfig,
+    socket: UdpSocket,
+    options: RoleOptions,
+) -> Result<RunningRole, RoleStartError> {
+    shell::start(Gateway::new(config, entropy::draw()), Clock::new(), socket, Vec::new(), options)
+}
+
+/// Runs a router on `socket`.
+pub fn run_router(
+    config: RouterConfig,
+    socket: UdpSocket,
+    options: RoleOptions,
+) -> Result<RunningRole, RoleStartError> {
+    shell::start(Router::new(config, entropy::draw()), Clock::new(), socket, Vec::new(), options)
+}
+
+/// Runs the aggregator of `groups` on `socket`. It also reads the sockets that have `joined` their
+/// multicast groups.
+pub fn run_aggregator(
+    groups: Vec<GroupConfig>,
+    socket: UdpSocket,
+    joined: Vec<UdpSocket>,
+    options: RoleOptions,
+) -> Result<RunningRole, RoleStartError> {
+    let core = Aggregator::new(AggregatorConfig::new(entropy::draw(), groups));
+    shell::start(core, Clock::new(), socket, joined, options)
+}
