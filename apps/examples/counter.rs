@@ -13,7 +13,7 @@ use std::time::Duration;
 use hovercraft::client::{Client, Outcome};
 use hovercraft::config::{ClusterConfig, FanOut, LocalPorts};
 use hovercraft::{Class, Context, NodeId, QueryContext, Service};
-use hovercraft_runtime::client::status;
+use hovercraft_control::admin::status;
 use serde::{Deserialize, Serialize};
 
 #[derive(Default, Serialize, Deserialize)]

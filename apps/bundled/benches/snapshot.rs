@@ -18,11 +18,12 @@ use std::time::Duration;
 use bytes::Bytes;
 use hdrhistogram::Histogram;
 use hovercraft::NodeId;
+use hovercraft_config::{ClusterConfig, Durability, FanOut, LocalPorts};
+use hovercraft_control::admin::Operator;
 use hovercraft_core::admin::AdminCommand;
 use hovercraft_core::node::StatusReport;
 use hovercraft_kv::{Kv, Request};
-use hovercraft_runtime::client::{Kind, Operator, Outcome, PipelinedClient};
-use hovercraft_runtime::config::{ClusterConfig, Durability, FanOut, LocalPorts};
+use hovercraft_runtime::client::{Kind, Outcome, PipelinedClient};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 

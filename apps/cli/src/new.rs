@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use hovercraft::command::{Failure, say};
-use hovercraft_runtime::trusted;
+use hovercraft_config::trusted;
 use hovercraft_template::{FILES, MAIN};
 
 /// Create a project with a replicated service of your own.

@@ -28,8 +28,8 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use hovercraft_commands::output::{Failure, tell};
+use hovercraft_config::trusted;
 use hovercraft_measure::machine::Machine;
-use hovercraft_runtime::trusted;
 use serde_json::{Value, json};
 
 use self::chart::ChartError;

@@ -6,10 +6,10 @@ use hovercraft_commands::any_app::AnyApp;
 use hovercraft_commands::output::{Failure, counted};
 use hovercraft_commands::processes::NodeCommand;
 use hovercraft_commands::requests::missing_requests;
+use hovercraft_config::ClientOptions;
 use hovercraft_measure::arrivals::Process;
 use hovercraft_measure::generator::{Options, Target};
 use hovercraft_measure::load::Pace;
-use hovercraft_runtime::client::ClientOptions;
 use serde_json::{Value, json};
 
 use super::placement::PlacementArgs;

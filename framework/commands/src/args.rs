@@ -2,8 +2,8 @@
 
 use clap::ValueEnum;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
+use hovercraft_config::{Durability, FanOut};
 use hovercraft_core::Mode;
-use hovercraft_runtime::config::{Durability, FanOut};
 
 use crate::any_app::AnyApp;
 use crate::catalog::{Catalog, catalog};

@@ -7,9 +7,10 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use hovercraft_control::admin::OperatorError;
+use hovercraft_control::log_output;
 use hovercraft_core::admin::RefusalReason;
-use hovercraft_runtime::client::{ConnectError, OperatorError};
-use hovercraft_runtime::log_output;
+use hovercraft_runtime::client::ConnectError;
 
 use crate::naming::own;
 

@@ -33,10 +33,12 @@
 //! ```
 
 #[doc(inline)]
+pub use hovercraft_config::ClientOptions;
+#[doc(inline)]
 pub use hovercraft_core::applier::OVER_QUOTA;
 #[doc(inline)]
 pub use hovercraft_runtime::client::{
-    ActsFor, Client, ClientOptions, Completion, ConnectError, Event, KeyRefusal, Kind, LastError, NotExecuted, Outcome,
+    ActsFor, Client, Completion, ConnectError, Event, KeyRefusal, Kind, LastError, NotExecuted, Outcome,
     PipelinedClient, SubmitError, Ticket,
 };
 #[cfg(feature = "tokio")]

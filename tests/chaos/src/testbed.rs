@@ -4,9 +4,10 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::time::Duration;
 
-use hovercraft_runtime::client::{ClientOptions, Operator};
-use hovercraft_runtime::config::{ClusterConfig, Durability};
-use hovercraft_runtime::keys::create_cluster;
+use hovercraft_config::ClientOptions;
+use hovercraft_config::keys::create_cluster;
+use hovercraft_config::{ClusterConfig, Durability};
+use hovercraft_control::admin::Operator;
 use r2p2::Instant;
 use r2p2_udp::Clock;
 

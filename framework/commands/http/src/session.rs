@@ -9,7 +9,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_commands::any_app::Codec;
-use hovercraft_runtime::client::{ActsFor, ClientOptions, Event, Frontend, LastError};
+use hovercraft_config::{ClientOptions, Frontend};
+use hovercraft_runtime::client::{ActsFor, Event, LastError};
 use hovercraft_tokio::{AsyncClient, Subscription};
 use hyper::StatusCode;
 use serde_json::json;

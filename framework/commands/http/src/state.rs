@@ -5,8 +5,9 @@ use std::sync::{Arc, Mutex, OnceLock};
 
 use bytes::Bytes;
 use hovercraft_commands::AnyApp;
-use hovercraft_runtime::client::{ActsFor, ClientOptions, ConnectError};
-use hovercraft_runtime::keys::KeySource;
+use hovercraft_config::ClientOptions;
+use hovercraft_config::keys::KeySource;
+use hovercraft_runtime::client::{ActsFor, ConnectError};
 use hovercraft_tokio::AsyncClient;
 use hyper::HeaderMap;
 use serde_json::{Value, json};

@@ -1,93 +1,30 @@
-//! Metrics and health of a node or network role, served over HTTP.
+//! The measurements of a running node: counters, gauges, and the [`telemetry`] of single operations.
 //!
-//! | path | answer |
-//! |---|---|
-//! | `/metrics` | the exported counters, gauges and histograms, in the text format of Prometheus |
-//! | `/livez` | status 200 if the process responds |
-//! | `/readyz` | status 200 if the process also takes its full part in the group, else 503 with the reason |
-//!
-//! A [`MetricsServer`] is a thread that serves all connections. For a request, it asks for the
-//! status of the node or role with a datagram, like an operator, and converts the reply. So
-//! metrics cost the other threads nothing while no client reads them, and they contain only what
-//! any operator can see.
-//!
-//! `/metrics` demands a token that is derived from the cluster's key. At a loopback address it
-//! exempts this user and root, who can read the key file anyway, but not a web page in their
-//! browser.
-//!
-//! Counters are named `hovercraft_<part>_<name>_total`, and gauges `hovercraft_<part>_<name>`. Each
-//! has the labels `group` and `node` or `role`. If the process does not answer, the server responds
-//! with status 503. `docs/reference/metrics.md` lists the exported metrics. The status has further counters.
+//! They leave the node in its status report. `hovercraft-control` converts that for Prometheus.
 
-mod connections;
 mod counters;
-mod http;
-mod reference;
 pub mod telemetry;
-mod text;
 
 use std::io;
-use std::net::TcpListener;
-use std::thread::{self, JoinHandle};
-use std::time::Duration;
 
-use hovercraft_core::id::NodeId;
-use hovercraft_core::node::StatusReport;
-use hovercraft_multicast::RoleStatus;
-use mio::{Poll, Waker};
-use r2p2::{Address, Instant};
-use r2p2_udp::Clock;
+use hovercraft_config::keys::KeyError;
+use r2p2::Address;
 
-use self::connections::{Connections, STOP};
-use self::http::{Request, Response};
-use crate::client::{self, ClientOptions};
-use crate::keys::{KeyError, KeyWatch};
-
-pub(crate) use counters::{
+pub use counters::{
     AdminCounters, DiskCounters, DiskGauges, LoopCounters, ProcessCounters, ProcessGauges, QueueCounters, QueueGauges,
     SnapshotStoreCounters, SnapshotStoreGauges, SpaceGauges, TableCounters, WatchCounters,
 };
 
-/// Time within which the process has to report its status.
-const TIMEOUT: Duration = Duration::from_secs(1);
-/// Time for which the server reuses the result of a status request. If the process does not answer,
-/// several HTTP clients then share one wait for the timeout.
-const REPORT_AGE_MAX: Duration = Duration::from_millis(100);
-
 /// Prefixes the name of each counter or gauge in `values` with its component, as `part.name`.
-pub(crate) fn of_part(
+pub fn of_part(
     part: &'static str,
     values: impl Iterator<Item = (&'static str, u64)>,
 ) -> impl Iterator<Item = (String, u64)> {
     values.map(move |(name, value)| (format!("{part}.{name}"), value))
 }
 
-/// The process whose metrics are served.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Subject {
-    /// A node.
-    Node(NodeId),
-    /// The gateway, router or aggregator at this address.
-    Role(Address),
-}
-
-/// Serves metrics until it is dropped.
-#[derive(Debug)]
-pub struct MetricsServer {
-    address: Address,
-    stop: Waker,
-    thread: Option<JoinHandle<()>>,
-}
-
-/// The listening socket of the metrics server, bound but not serving yet. A node opens it early in
-/// its startup, before any step that cannot be undone.
-#[derive(Debug)]
-pub(crate) struct MetricsListener {
-    address: Address,
-    listener: TcpListener,
-}
-
-/// Reason why metrics cannot be served.
+/// Reason why metrics cannot be served. It is defined apart from the server, because a
+/// [`StartError`](crate::node::StartError) can contain it.
 #[derive(Debug, thiserror::Error)]
 pub enum MetricsError {
     /// The server cannot listen at the address.
@@ -107,208 +44,4 @@ pub enum MetricsError {
     /// The system does not permit another thread.
     #[error("cannot start a thread: {0}; check the limit on processes (`ulimit -u`)")]
     Thread(#[source] io::Error),
-}
-
-impl MetricsListener {
-    pub(crate) fn bind(address: Address) -> Result<Self, MetricsError> {
-        let refused = |source| MetricsError::Listen { address, source };
-        let listener = TcpListener::bind(address).map_err(refused)?;
-        let port = listener.local_addr().map_err(refused)?.port();
-        listener.set_nonblocking(true).map_err(refused)?;
-        Ok(Self { address: Address::new(address.ip(), port), listener })
-    }
-
-    pub(crate) fn serve(self, subject: Subject, options: ClientOptions) -> Result<MetricsServer, MetricsError> {
-        let Self { address, listener } = self;
-        let refused = |source| MetricsError::Listen { address, source };
-        let poll = Poll::new().map_err(refused)?;
-        let stop = Waker::new(poll.registry(), STOP).map_err(refused)?;
-        let keys = KeyWatch::load(&options.keys)?;
-        let connections = Connections::new(poll, mio::net::TcpListener::from_std(listener), keys).map_err(refused)?;
-        let options = ClientOptions { give_up: TIMEOUT, ..options };
-        let mut reporter = Reporter { subject, options, clock: Clock::new(), last: None };
-        let serve = move || connections.serve(|request| reporter.answer(request));
-        let thread = thread::Builder::new().name("metrics".to_owned()).spawn(serve).map_err(MetricsError::Thread)?;
-        tracing::info!(%address, ?subject, "serving metrics");
-        Ok(MetricsServer { address, stop, thread: Some(thread) })
-    }
-}
-
-impl MetricsServer {
-    /// Starts an HTTP server at `address` for the metrics of `subject`: a node, or a process such
-    /// as a gateway. `options` configure the client with which the server asks `subject` for its
-    /// status.
-    ///
-    /// # Errors
-    /// Why metrics cannot be served, and what to do about it.
-    pub fn start(address: Address, subject: Subject, options: ClientOptions) -> Result<Self, MetricsError> {
-        MetricsListener::bind(address)?.serve(subject, options)
-    }
-
-    /// Address at which the metrics are served.
-    pub fn address(&self) -> Address {
-        self.address
-    }
-}
-
-impl Drop for MetricsServer {
-    fn drop(&mut self) {
-        if self.stop.wake().is_ok()
-            && let Some(thread) = self.thread.take()
-        {
-            _ = thread.join();
-        }
-    }
-}
-
-/// Status of the process whose metrics are served.
-#[derive(Clone, Debug)]
-enum Report {
-    Node(Box<StatusReport>),
-    Role(RoleStatus),
-}
-
-/// Requests the status of the monitored process, and answers HTTP requests from that status.
-struct Reporter {
-    subject: Subject,
-    options: ClientOptions,
-    clock: Clock,
-    /// The time of the last status request, with the report or the reason why there was none.
-    last: Option<(Instant, Result<Report, String>)>,
-}
-
-impl Reporter {
-    /// Returns the reply to an HTTP request.
-    fn answer(&mut self, request: Request) -> Response {
-        match request {
-            Request::Metrics | Request::Live | Request::Ready => {}
-            Request::OtherPath => {
-                return Response::new("404 Not Found", "not found; try /metrics, /livez or /readyz\n");
-            }
-            Request::Unauthorized => {
-                let why = "unauthorized; `hovercraft key metrics` prints the bearer token of this cluster\n";
-                return Response::new("401 Unauthorized", why);
-            }
-            Request::OtherMethod => return Response::new("405 Method Not Allowed", "method not allowed; use GET\n"),
-            Request::TooLong => return Response::new("431 Request Header Fields Too Large", ""),
-            Request::Invalid => return Response::new("400 Bad Request", ""),
-        }
-        let report = match self.report() {
-            Ok(report) => report,
-            Err(error) => return Response::new("503 Service Unavailable", error + "\n"),
-        };
-        if request == Request::Metrics {
-            let text = match &report {
-                Report::Node(report) => text::of_node(report),
-                Report::Role(status) => text::of_role(status),
-            };
-            return Response::new("200 OK", text);
-        }
-        let unready = match &report {
-            Report::Node(report) if request == Request::Ready => report.unready(),
-            Report::Node(_) | Report::Role(_) => None,
-        };
-        unready.map_or_else(
-            || Response::new("200 OK", "ok\n"),
-            |reason| Response::new("503 Service Unavailable", format!("not ready: {reason}\n")),
-        )
-    }
-
-    fn report(&mut self) -> Result<Report, String> {
-        let now = self.clock.now();
-        if let Some((_, report)) = self.last.as_ref().filter(|(at, _)| now.since(*at) < REPORT_AGE_MAX) {
-            return report.clone();
-        }
-        let report = match self.subject {
-            Subject::Node(node) => client::status(&self.options, node).map(|report| Report::Node(Box::new(report))),
-            Subject::Role(address) => client::role_status(&self.options, address).map(Report::Role),
-        };
-        let report = report.map_err(|error| error.to_string());
-        self.last = Some((self.clock.now(), report.clone()));
-        report
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use std::io::{Read, Write};
-    use std::net::{Ipv4Addr, TcpStream, UdpSocket};
-
-    use hovercraft_multicast::gateway::{Gateway, GatewayConfig};
-    use hovercraft_multicast::shell::{self, RoleOptions};
-    use r2p2_udp::Clock;
-
-    use super::*;
-    use crate::config::ClusterConfig;
-
-    const ANY: Address = Address::v4(Ipv4Addr::LOCALHOST, 0);
-
-    fn ask(server: &MetricsServer, request: &[u8]) -> String {
-        let mut stream = TcpStream::connect(server.address()).unwrap();
-        stream.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
-        // The server may reject the request before it has read all of it.
-        _ = stream.write_all(request);
-        let mut reply = Vec::new();
-        _ = stream.read_to_end(&mut reply);
-        String::from_utf8_lossy(&reply).into_owned()
-    }
-
-    #[test]
-    fn the_metrics_of_a_role_are_served() {
-        let socket = UdpSocket::bind(ANY).unwrap();
-        let gateway = Gateway::new(GatewayConfig::default(), 1);
-        let options = RoleOptions { group: 7, ..RoleOptions::default() };
-        let gateway = shell::start(gateway, Clock::new(), socket, Vec::new(), options).unwrap();
-        let options = ClusterConfig { insecure: true, ..ClusterConfig::default() }.client_options();
-        let server = MetricsServer::start(ANY, Subject::Role(gateway.address()), options).unwrap();
-        let reply = ask(&server, b"GET /metrics HTTP/1.1\r\nHost: x\r\n\r\n");
-        assert!(reply.starts_with("HTTP/1.1 200 OK\r\n"), "{reply}");
-        for line in [
-            "# TYPE hovercraft_gateway_requests_admitted_total counter",
-            "hovercraft_gateway_requests_admitted_total{group=\"7\",role=\"gateway\"} 0",
-            "# TYPE hovercraft_gateway_in_flight_requests gauge",
-            "hovercraft_gateway_in_flight_requests{group=\"7\",role=\"gateway\"} 0",
-        ] {
-            assert!(reply.lines().any(|found| found == line), "{line} in\n{reply}");
-        }
-        for path in ["livez", "readyz"] {
-            let healthy = ask(&server, format!("GET /{path} HTTP/1.1\r\n\r\n").as_bytes());
-            assert!(healthy.starts_with("HTTP/1.1 200 OK\r\n") && healthy.ends_with("\r\n\r\nok\n"), "{healthy}");
-        }
-        let not_found = ask(&server, b"GET /else HTTP/1.1\r\n\r\n");
-        assert!(not_found.starts_with("HTTP/1.1 404 "), "{not_found}");
-        drop(server);
-    }
-
-    #[test]
-    fn invalid_requests_are_refused_and_the_next_is_answered() {
-        let options = ClusterConfig { insecure: true, ..ClusterConfig::default() }.client_options();
-        let server = MetricsServer::start(ANY, Subject::Node(NodeId(250)), options).unwrap();
-        for (request, status) in [
-            (&b"\x00\x01 noise\r\n\r\n"[..], "400"),
-            (b"POST /metrics HTTP/1.1\r\n\r\n", "405"),
-            (b"GET /metrics HTTP/1.1\r\n\r\n", "503"),
-        ] {
-            let reply = ask(&server, request);
-            assert!(reply.starts_with(&format!("HTTP/1.1 {status} ")), "{reply}");
-        }
-        let long = [b"GET /metrics HTTP/1.1\r\nx: ".to_vec(), vec![b'x'; http::REQUEST_MAX]].concat();
-        let reply = ask(&server, &long);
-        assert!(reply.is_empty() || reply.starts_with("HTTP/1.1 431 "), "{reply}");
-        assert!(ask(&server, b"GET /metrics HTTP/1.1\r\n\r\n").starts_with("HTTP/1.1 503 "));
-    }
-
-    #[test]
-    fn idle_connections_delay_no_other_client() {
-        let options = ClusterConfig { insecure: true, ..ClusterConfig::default() }.client_options();
-        let server = MetricsServer::start(ANY, Subject::Node(NodeId(250)), options).unwrap();
-        // One connection more than the server keeps open closes the first one.
-        let connect = |_| TcpStream::connect(server.address()).unwrap();
-        let mut idle: Vec<TcpStream> = (0..=connections::CONNECTIONS_MAX).map(connect).collect();
-        idle[1].write_all(b"GET /metrics HTT").unwrap();
-        assert!(ask(&server, b"GET /else HTTP/1.1\r\n\r\n").starts_with("HTTP/1.1 404 "));
-        assert_eq!(idle[0].read(&mut [0]).unwrap(), 0, "the oldest connection is closed");
-        idle.push(connect(0));
-        assert!(ask(&server, b"GET /metrics HTTP/1.1\r\n\r\n").starts_with("HTTP/1.1 503 "));
-    }
 }

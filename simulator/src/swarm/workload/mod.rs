@@ -16,11 +16,12 @@ use rand::rngs::SmallRng;
 use self::sessions::Sessions;
 use super::options::{Bundles, ENOUGH_FOR_ALL_REPLIES, Options, wait};
 use super::service::age::Age;
-use super::service::executed::{CallResult, Logs, lock};
+use super::service::executed::{Logs, lock};
 use super::service::operation::Operation;
 use super::service::plan::{Generator, Plan, SimulatedClient};
 use crate::World;
 use crate::checkers::Violation;
+use crate::probe::CallResult;
 use crate::probe::CallResult;
 use crate::streams::stream;
 

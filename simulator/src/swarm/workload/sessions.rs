@@ -19,8 +19,9 @@ use r2p2::client::Event;
 use r2p2::wire::MESSAGE_COST;
 
 use crate::checkers::{Result, Violation};
+use crate::probe::{Action, Call};
 use crate::swarm::options::Options;
-use crate::swarm::service::executed::{Action, Call, Logs, Place, lock};
+use crate::swarm::service::executed::{Logs, Place, lock};
 use crate::{Party, World};
 
 /// Total size of all service messages, in bytes, up to which the nodes have room for them. Up to

@@ -2,6 +2,7 @@
 
 use std::process::ExitCode;
 
+use hovercraft_control::admin::Operator;
 use hovercraft_core::node::QuotaStatus;
 
 use super::contact::{Contact, Options, no_leader};

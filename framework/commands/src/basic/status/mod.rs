@@ -9,8 +9,9 @@ use std::process::ExitCode;
 use std::thread;
 use std::time::Duration;
 
-use hovercraft_runtime::client::{self, ClientOptions};
-use hovercraft_runtime::config::ClusterConfig;
+use hovercraft_config::ClientOptions;
+use hovercraft_config::ClusterConfig;
+use hovercraft_control::admin;
 
 use self::survey::{RoleReply, Survey};
 use self::text::Detail;
@@ -104,7 +105,7 @@ fn ask(config: &ClusterConfig, timeout: Duration) -> (Survey, Vec<RoleReply>) {
     let options = &ClientOptions { give_up: timeout, ..config.client_options() };
     thread::scope(|scope| {
         let ask_role =
-            |(name, address)| scope.spawn(move || RoleReply { name, status: client::role_status(options, address) });
+            |(name, address)| scope.spawn(move || RoleReply { name, status: admin::role_status(options, address) });
         let roles: Vec<_> = health::roles(config).map(ask_role).collect();
         let survey = Survey::take(options);
 

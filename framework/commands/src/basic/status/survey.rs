@@ -3,12 +3,13 @@
 use std::thread;
 
 use hovercraft_admin::operator::Overview;
+use hovercraft_config::ClientOptions;
+use hovercraft_control::admin::{Operator, OperatorError, StatusError};
 use hovercraft_core::admin::MembersReport;
 use hovercraft_core::membership::MemberRole;
 use hovercraft_core::node::StatusReport;
 use hovercraft_core::{MemberId, NodeId};
 use hovercraft_multicast::RoleStatus;
-use hovercraft_runtime::client::{ClientOptions, Operator, OperatorError, StatusError};
 use r2p2::Address;
 
 use crate::health::{self, Finding};

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::mpsc::{self, Receiver};
 
-use hovercraft_runtime::config::{ClusterConfig, Durability, FanOut, GatewaySection};
+use hovercraft_config::{ClusterConfig, Durability, FanOut, GatewaySection};
 use serde_json::json;
 
 use self::front_end::LocalFrontEnd;
