@@ -140,5 +140,5 @@ fn every_held_lock_has_a_holder_and_a_token_of_its_own_under_faults() {
     hovercraft::simulator::check(Locks::default)
         .invariant(|locks| locks.held.values().all(|lock| !lock.queue.is_empty()))
         .invariant(move |locks| tokens(locks).len() == BTreeSet::from_iter(tokens(locks)).len())
-        .runs(50);
+        .runs(prerequisites::sample_size(50, 5));
 }

@@ -160,7 +160,7 @@ mod tests {
                 _ => Request::Hold(account, rng.random_range(1..20)),
             }
         });
-        check.runs(20);
+        check.runs(prerequisites::sample_size(20, 5));
     }
 
     #[test]

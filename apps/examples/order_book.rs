@@ -124,7 +124,7 @@ mod tests {
             Reply::Quote { bid: Some(bid), ask: Some(ask) } => bid < ask,
             _ => true,
         };
-        simulator::check(Book::default).invariant(is_uncrossed).runs(50);
+        simulator::check(Book::default).invariant(is_uncrossed).runs(prerequisites::sample_size(50, 5));
     }
 
     #[test]

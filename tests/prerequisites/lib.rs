@@ -1,4 +1,12 @@
-//! Tools, rights and kernel features without which a test cannot run.
+//! Decides which tests can run on this machine, and how much of a sweep they run.
+//!
+//! # Sweeps
+//!
+//! A sweep repeats one check for many seeds, crash points or configurations. By default it runs
+//! only a [`sample`], so that `cargo test` stays quick. With `HOVERCRAFT_FULL_TESTS=1` it runs every
+//! case. `.ci/full` sets the variable.
+//!
+//! # Tools, permissions and kernel features
 //!
 //! A test that lacks a prerequisite is skipped: it prints a line that begins with `SKIPPED`, and
 //! passes. `cargo test` shows that line, although it hides all other output of a passing test.
@@ -8,11 +16,15 @@
 
 #![forbid(unsafe_code)]
 
+mod sweep;
+
 use std::fmt::Display;
 use std::io::{self, Write};
 use std::path::PathBuf;
 use std::process::Command;
 use std::{env, thread};
+
+pub use sweep::{is_full_sweep, sample, sample_size};
 
 /// Name of the variable that lists the prerequisites that may be missing.
 const MAY_SKIP: &str = "HOVERCRAFT_MAY_SKIP";

@@ -100,6 +100,8 @@ fn any_step() -> impl Strategy<Value = Step> {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(prerequisites::sample_size(256, 32)))]
+
     /// Packets may be lost, repeated, late, or from a wrong address. The credits in use are always
     /// those that were given out, minus those that were returned or expired. After a deadline
     /// without new requests none is in use.

@@ -380,7 +380,7 @@ fn any_step() -> impl Strategy<Value = Step> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(400))]
+    #![proptest_config(ProptestConfig::with_cases(prerequisites::sample_size(400, 32)))]
 
     /// FEEDBACK may be lost, repeated, late or forged. The requests in flight never exceed the
     /// limit, admitted requests pass again, messages are admitted completely or not at all, and

@@ -287,6 +287,8 @@ fn any_step() -> impl Strategy<Value = Step> {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(prerequisites::sample_size(256, 32)))]
+
     /// No worker ever has more unanswered requests than the bound, as far as the router knows.
     /// Finally no request is in flight or waiting.
     #[test]

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use crate::common::{Cluster, MS, SECOND, US, begin, call, cluster, cluster_of, converge, drain, term_of, value};
+use prerequisites::sample;
 use r2p2::client::Outcome;
 use simulator::registers::Request::{Add, Get};
 use simulator::world::ClockConfig;
@@ -123,7 +124,7 @@ fn log_time_never_goes_back_when_clocks_restart_at_zero() {
 /// one leader, which must keep its role.
 #[test]
 fn a_leader_keeps_its_role_although_clocks_drift() {
-    for seed in 0..10 {
+    for seed in sample(0..10, 2) {
         let mut world = cluster_of(seed, 5, |config| {
             config.clients = 3;
             config.clocks = ClockConfig { drift_ppm_max: 100_000, start_min: Duration::ZERO, start_max: 24 * HOUR };

@@ -6,6 +6,7 @@ use std::time::Duration;
 use crate::common::{Cluster, MS, SECOND, US, begin, call, converge, counters, drain, durable, term_of, value};
 use hovercraft_core::Mode;
 use hovercraft_core::node::StopReason;
+use prerequisites::sample;
 use r2p2::client::Kind;
 use simulator::Party;
 use simulator::registers::Request::{Add, Get};
@@ -42,7 +43,7 @@ fn state_survives_a_restart_of_all_nodes_in_every_size_and_mode() {
 /// or executed twice.
 #[test]
 fn no_write_is_lost_when_all_nodes_die_at_once() {
-    for seed in 0..12 {
+    for seed in sample(0..12, 2) {
         let mut world = durable(seed, 3, |config| {
             config.clients = 3;
             config.disk = DiskConfig { latency: 300 * US, jitter: 600 * US };
@@ -74,7 +75,7 @@ fn no_write_is_lost_when_all_nodes_die_at_once() {
 /// and before sending the acknowledgement, or after executing an entry and before answering.
 #[test]
 fn writes_survive_a_crash_of_a_node_at_any_step() {
-    for step in 0..60 {
+    for step in sample(0..60, 6) {
         for leads in [true, false] {
             let mut world = durable(u64::from(step), 3, |config| {
                 config.clients = 2;
@@ -106,7 +107,7 @@ fn writes_survive_a_crash_of_a_node_at_any_step() {
 /// its vote even if it dies directly after voting.
 #[test]
 fn a_vote_survives_a_crash() {
-    for seed in 0..20 {
+    for seed in sample(0..20, 2) {
         let mut world = durable(seed, 5, |_| {});
         // No node hears a leader for long. So there is one election after another, and voters die
         // during them.

@@ -5,6 +5,7 @@ use std::time::Duration;
 use crate::common::{Cluster, MS, SECOND, US, call, cluster_of, converge, kind_of};
 use hovercraft_core::client::AROUND_GATEWAY_AFTER;
 use hovercraft_multicast::gateway::GatewayConfig;
+use prerequisites::sample;
 use r2p2::client::Outcome;
 use simulator::registers::Request::{Add, Get};
 use simulator::swarm::{self, Case, Options, Verdict};
@@ -110,7 +111,7 @@ fn credits_held_by_a_dead_replier_return() {
 /// Runs of the swarm, each with a gateway.
 #[test]
 fn swarm_runs_behind_gateways_are_clean() {
-    for number in 0..20 {
+    for number in sample(0..20, 2) {
         let mut options = Options::draw(swarm::seed_of(11, number));
         options.frontend.gateway = Some(GatewayConfig {
             in_flight_max: [1, 3, 10, 1024][number as usize % 4],

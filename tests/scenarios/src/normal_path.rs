@@ -4,6 +4,7 @@ use crate::common::{
     MS, SECOND, US, begin, call, cluster, cluster_of, converge, counters, drain, jitter, kind_of, value,
 };
 use hovercraft_core::{Mode, Timing};
+use prerequisites::sample;
 use r2p2::client::{Kind, Outcome};
 use simulator::NetworkConfig;
 use simulator::Registers;
@@ -96,7 +97,7 @@ fn a_stopping_leader_transfers_leadership_without_an_election_timeout() {
 
 #[test]
 fn lost_bodies_are_fetched_and_each_write_takes_effect_once() {
-    for seed in 0..20 {
+    for seed in sample(0..20, 2) {
         let mut world = cluster_of(seed, 3, |config| {
             config.clients = 4;
             config.network.loss = 0.05;
@@ -127,7 +128,7 @@ fn lost_bodies_are_fetched_and_each_write_takes_effect_once() {
 
 #[test]
 fn no_write_is_lost_when_the_leader_is_killed() {
-    for seed in 0..20 {
+    for seed in sample(0..20, 2) {
         let mut world = cluster_of(seed, 3, |config| config.clients = 3);
         let leader = world.elect();
         for round in 0..60 {

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 
 use lab::swarm::registers;
+use prerequisites::sample;
 use r2p2::Address;
 use r2p2::server::Via;
 use simulator::pcap::{GROUP, pcap};
@@ -23,7 +24,7 @@ fn config() -> RecordingConfig {
 
 #[test]
 fn recording_does_not_change_a_run() {
-    for number in 0..6 {
+    for number in sample(0..6, 1) {
         // A clean phase with a cluster of its own is not recorded.
         let seed = swarm::seed_of(3, number);
         let without = format!("--seed {seed} --without overload,catch-up,starts,timelines,rekeying,logs");

@@ -13,6 +13,7 @@ use hovercraft_core::storage::{HardState, MemoryJournal, Stored, StoredRecord};
 use hovercraft_core::{
     GroupId, Incarnation, LogIndex, MemberId, Membership, Node, NodeConfig, NodeId, Output, StateMachine, Term,
 };
+use prerequisites::sample;
 use r2p2::message::write_packets;
 use r2p2::server::Via;
 use r2p2::wire::{Extensions, MessageType, Policy};
@@ -106,7 +107,7 @@ fn a_group_of_one_orders_nothing_before_its_term_is_on_disk() {
 /// the group must elect a leader.
 #[test]
 fn slow_disks_do_not_prevent_elections() {
-    for (seed, millis) in [(1, 15), (2, 30), (3, 60), (4, 150)] {
+    for (seed, millis) in sample([(1, 15), (2, 30), (3, 60), (4, 150)], 2) {
         for nodes in [3, 5] {
             let mut world = durable(seed, nodes, |_| {});
             let leader = world.elect();

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use history::linearizability::Model;
 use hovercraft_core::{Class, Context, QueryContext, Service};
+use prerequisites::sample_size;
 use serde::{Deserialize, Serialize};
 use simulator::check::{Check, Simulation, Valuewise};
 use simulator::checkers::Violation;
@@ -221,7 +222,7 @@ fn a_correct_service_is_clean() {
 #[test]
 fn requests_are_drawn_if_the_test_draws_none() {
     let check = simulator::check(Book::default).invariant(Book::is_balanced);
-    assert_eq!(check.find(20).map(|failure| failure.to_string()), None);
+    assert_eq!(check.find(sample_size(20, 2)).map(|failure| failure.to_string()), None);
     // The mistake shows only if orders are placed and cancelled.
     assert!(simulator::check(|| Book { mistake: Mistake::Panic, ..Book::default() }).find(20).is_some());
 }
@@ -247,12 +248,14 @@ fn an_order_that_is_filled_twice_is_found() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn a_global_variable_is_found() {
     let failure = failure(Mistake::GlobalVariable);
     assert!(difference(&failure).contains("global variables"), "{failure}");
 }
 
 #[test]
+#[ignore = "second tier"]
 fn a_field_that_is_missing_in_snapshots_is_found() {
     let failure = failure(Mistake::SkippedField);
     assert!(difference(&failure).contains("#[serde(skip)]"), "{failure}");
@@ -290,6 +293,7 @@ impl Service for Votes {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn a_hash_map_in_the_state_is_found() {
     let failure = simulator::check(Votes::default).find(RUNS).expect("replicas write different snapshots");
     assert!(difference(&failure).contains("use a BTreeMap"), "{failure}");
@@ -338,6 +342,7 @@ impl Service for OrderedVotes {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn a_history_that_contradicts_the_model_is_found() {
     let check = || simulator::check(OrderedVotes::default).requests(|rng, _| rng.random_range(0..2));
     let failure = check().model_by_part::<Lossy, u8>(|vote| Some((vote, vote)), Some).find(RUNS);

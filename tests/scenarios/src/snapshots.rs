@@ -6,6 +6,7 @@ use std::net::Ipv4Addr;
 use std::rc::Rc;
 
 use crate::common::{Cluster, MS, SECOND, begin, call, cluster_of, converge, counters, drain, jitter, value};
+use prerequisites::sample;
 use r2p2::wire::{Extensions, MessageType, Policy};
 use r2p2::{Address, MessageHead};
 use simulator::Registers;
@@ -73,7 +74,7 @@ fn a_durable_node_takes_snapshots_and_restarts_from_the_newest() {
 
 #[test]
 fn a_group_that_loses_power_continues_from_snapshots() {
-    for seed in 0..10 {
+    for seed in sample(0..10, 1) {
         let mut world = durable(seed, 3, |config| config.clients = 2);
         world.elect();
         for round in 1..=5 {
@@ -109,7 +110,7 @@ fn chunks_given_by(world: &Cluster, ids: impl IntoIterator<Item = u16>) -> u64 {
 #[test]
 fn a_node_far_behind_catches_up_with_a_snapshot_from_a_follower() {
     for is_durable in [false, true] {
-        for seed in 0..5 {
+        for seed in sample(0..5, 1) {
             let mut world = short_log(seed, 3, |config| config.node.durable = is_durable);
             let leader = world.elect();
             let behind = leader % 3 + 1;
@@ -135,7 +136,7 @@ fn a_node_far_behind_catches_up_with_a_snapshot_from_a_follower() {
 
 #[test]
 fn a_node_catches_up_under_load_on_a_lossy_network() {
-    for seed in 0..10 {
+    for seed in sample(0..10, 1) {
         let mut world = short_log(seed, 5, |config| {
             config.node.durable = seed % 2 == 0;
             config.clients = 2;
@@ -198,7 +199,7 @@ fn a_snapshot_transfer_continues_from_another_node_if_its_source_dies() {
 
 #[test]
 fn a_receiver_that_crashes_at_any_point_of_a_transfer_catches_up_after_a_restart() {
-    for outputs in 0..60 {
+    for outputs in sample(0..60, 4) {
         let mut world = durable(7, 3, |_| {});
         let leader = world.elect();
         let behind = leader % 3 + 1;
@@ -220,7 +221,7 @@ fn a_receiver_that_crashes_at_any_point_of_a_transfer_catches_up_after_a_restart
 
 #[test]
 fn a_snapshot_transfer_survives_changes_of_the_leader() {
-    for seed in 0..10 {
+    for seed in sample(0..10, 1) {
         let mut world = durable(seed, 5, |config| config.node.limits.snapshots.chunks_in_flight_max = 1);
         let leader = world.elect();
         let behind = leader % 5 + 1;

@@ -4,6 +4,7 @@ use bytes::Bytes;
 use hovercraft_core::service::BoxError;
 use hovercraft_core::{Class, Context, QueryContext, Reply, StateMachine};
 use lab::swarm::{self, registers};
+use prerequisites::sample;
 use simulator::checkers::Violation;
 use simulator::swarm::search::coverage::STATES;
 use simulator::swarm::{Case, Verdict, seed_of};
@@ -20,7 +21,7 @@ fn a_short_swarm_is_clean() {
 
 #[test]
 fn the_same_seed_gives_the_same_run() {
-    for number in [0, 1, 23, 38] {
+    for number in sample([0, 1, 23, 38], 1) {
         let seed = seed_of(1, number);
         let report = swarm::run(seed);
         assert_eq!(report, swarm::run(seed), "the whole report is equal");
@@ -48,7 +49,7 @@ fn a_logged_error_fails_the_run_at_once() {
 #[test]
 fn the_log_order_proves_histories_linearizable() {
     let simulation = registers().without_search();
-    for number in 0..10 {
+    for number in sample(0..10, 1) {
         let without = "schemas,overload,catch-up,starts,timelines,rekeying,logs";
         let case = simulation.parse(&format!("--seed {} --without {without}", seed_of(2, number))).unwrap();
         assert_eq!(simulation.run(&case).verdict, Verdict::Clean, "{case}");
@@ -77,7 +78,7 @@ fn a_snapshot_stays_until_a_slow_applier_has_installed_it() {
 /// Seeds of runs that failed with all that the swarm draws today. The comments name the cause.
 #[test]
 fn recent_seeds_are_clean() {
-    for seed in [
+    let seeds = [
         // False alarm: the nodes kept only three entries, and the check took the limit that was drawn.
         18_442_244_554_849_583_332,
         // Room was reserved for a snapshot that was not due, so a leader was full for one tick and handed over.
@@ -246,7 +247,8 @@ fn recent_seeds_are_clean() {
         18_442_254_659_316_758_911,
         // An audit saw a newer checkpoint, which damage had hidden from the node.
         18_442_246_722_972_682_996,
-    ] {
+    ];
+    for seed in sample(seeds, 2) {
         let report = registers().run(&registers().parse(&format!("--seed {seed}")).unwrap());
         assert_eq!(report.verdict, Verdict::Clean, "hovercraft sim replay --seed {seed}");
     }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use hovercraft_core::service::{Migration, Needs, Parallel, ParallelService, Parts};
 use hovercraft_core::table::{MigratingTable, Table};
 use hovercraft_core::{Class, Context, QueryContext, Service};
+use prerequisites::{is_full_sweep, sample};
 use serde::{Deserialize, Serialize};
 use simulator::swarm::{Case, Options, seed_of};
 use simulator::{Simulation, check};
@@ -102,12 +103,15 @@ fn assert_clean(simulation: impl Into<Simulation>) {
     let (simulation, mut saved) = (simulation.into(), 0);
     let is_wanted =
         |options: Options| options.upgrades() && options.disks.is_durable() && options.service.tables.is_some();
-    for seed in (0..).map(|number| seed_of(1, number)).filter(|seed| is_wanted(Options::draw(*seed))).take(RUNS) {
+    let seeds = (0..).map(|number| seed_of(1, number)).filter(|seed| is_wanted(Options::draw(*seed)));
+    for seed in sample(seeds.take(RUNS), 1) {
         let report = simulation.run(&Case::of(seed));
         assert!(!report.has_failed(), "seed {seed}: {}\n{}", report.verdict, report.log.join("\n"));
         saved += report.tally["checkpoints_saved"];
     }
-    assert!(saved > 0);
+    if is_full_sweep() {
+        assert!(saved > 0);
+    }
 }
 
 #[test]

@@ -6,6 +6,7 @@ mod programs;
 use std::panic::catch_unwind;
 
 use hovercraft_core::service::Parallel;
+use prerequisites::{is_full_sweep, sample_size};
 use simulator::checkers::Violation;
 use simulator::swarm::{Case, Options, Report, Verdict, seed_of};
 use simulator::{Simulation, check};
@@ -19,12 +20,12 @@ const RUNS: usize = 24;
 
 type Old = v1::Queue<CORRECT>;
 
-/// Executes runs with an upgrade on this thread, which has the mutation.
+/// Executes `runs` runs with an upgrade on this thread, which has the mutation.
 #[expect(clippy::disallowed_methods, reason = "a developer chooses other seeds through the environment")]
-fn reports(simulation: impl Into<Simulation>) -> impl Iterator<Item = Report> {
+fn reports(simulation: impl Into<Simulation>, runs: usize) -> impl Iterator<Item = Report> {
     let simulation = simulation.into();
     let from = std::env::var("SWEEP_FROM").map_or(0, |from| from.parse().expect("SWEEP_FROM is a number"));
-    let count = std::env::var("SWEEP_COUNT").map_or(RUNS, |count| count.parse().expect("SWEEP_COUNT is a number"));
+    let count = std::env::var("SWEEP_COUNT").map_or(runs, |count| count.parse().expect("SWEEP_COUNT is a number"));
     let seeds = (from..).map(|number| seed_of(1, number)).filter(|seed| Options::draw(*seed).upgrades());
     seeds.take(count).map(move |seed| simulation.run(&Case::of(seed)))
 }
@@ -33,18 +34,23 @@ fn reports(simulation: impl Into<Simulation>) -> impl Iterator<Item = Report> {
 #[track_caller]
 fn assert_clean(simulation: impl Into<Simulation>, is_raised: bool) {
     let mut refused = 0;
-    for report in reports(simulation) {
+    for report in reports(simulation, sample_size(RUNS, 1)) {
         assert!(!report.has_failed(), "seed {}: {}\n{}", report.seed, report.verdict, report.log.join("\n"));
         assert!(report.tally["programs_replaced"] > 0, "seed {}", report.seed);
         refused += report.tally["programs_refused"];
     }
-    assert_eq!(refused > 0, is_raised);
+    if !is_raised {
+        assert_eq!(refused, 0);
+    } else if is_full_sweep() {
+        assert!(refused > 0, "no run has tried a late rollback");
+    }
 }
 
 /// Checks that the first failure blames the upgrade, with these words.
 #[track_caller]
 fn assert_found(simulation: impl Into<Simulation>, words: &[&str]) {
-    let Report { seed, verdict, .. } = reports(simulation).find(Report::has_failed).expect("the mistake is found");
+    let Report { seed, verdict, .. } =
+        reports(simulation, RUNS).find(Report::has_failed).expect("the mistake is found");
     println!("seed {seed}: {verdict}\n");
     let Verdict::Safety(Violation::UpgradeUnsafe { what }) = &verdict else { panic!("seed {seed}: {verdict}") };
     assert!(words.iter().all(|word| what.contains(word)), "seed {seed}: {what}");
@@ -151,7 +157,8 @@ fn old_clients_send_the_requests_of_the_old_check() {
     // Only old clients add jobs, so the invariant fails only if the cluster gets their requests.
     let old = check(Old::default).requests(|_, _| v1::Request::Add(v1::Kind::Print));
     let new = check(v2::Queue::<CORRECT>::default).requests(|_, _| v2::Request::Added);
-    let failed = reports(new.invariant(|queue| queue.added() == 0).upgrade_from_check(old)).find(Report::has_failed);
+    let pair = new.invariant(|queue| queue.added() == 0).upgrade_from_check(old);
+    let failed = reports(pair, RUNS).find(Report::has_failed);
     let Report { verdict, log, .. } = failed.expect("an old client adds a job");
     assert!(matches!(verdict, Verdict::Safety(Violation::InvariantBroken { .. })), "{verdict}");
     assert!(log.iter().all(|call| !call.contains("Mail") && !call.contains("Take")), "{log:?}");

@@ -13,6 +13,7 @@ use std::time::Duration;
 use hovercraft_core::message::{CommitNotice, Envelope, Message};
 use hovercraft_core::node::StopReason;
 use hovercraft_core::{GroupId, Incarnation, MemberId, Membership, Node, NodeConfig, NodeId, StateMachine};
+use prerequisites::sample;
 use r2p2::message::write_packets;
 use r2p2::wire::{Extensions, MessageType, Policy};
 use r2p2::{Instant, MessageHead};
@@ -119,12 +120,12 @@ fn an_old_program_stops(seed: u64, change: impl FnOnce(&mut WorldConfig)) {
 
 #[test]
 fn an_old_program_stops_at_an_entry_of_a_newer_version() {
-    (0..5).for_each(|seed| an_old_program_stops(seed, |_| {}));
+    sample(0..5, 1).for_each(|seed| an_old_program_stops(seed, |_| {}));
 }
 
 #[test]
 fn an_old_program_stops_at_a_snapshot_of_a_newer_version() {
-    (0..5).for_each(|seed| an_old_program_stops(seed, short_log));
+    sample(0..5, 1).for_each(|seed| an_old_program_stops(seed, short_log));
 }
 
 /// All nodes restart from snapshots taken after the switch. No log contains the entry that switched
@@ -163,12 +164,12 @@ fn restart_from_snapshots(seed: u64) {
 
 #[test]
 fn a_snapshot_contains_the_version_in_force() {
-    (0..5).for_each(restart_from_snapshots);
+    sample(0..5, 1).for_each(restart_from_snapshots);
 }
 
 #[test]
 fn a_member_that_is_down_delays_the_switch_until_it_is_removed() {
-    for seed in 0..5 {
+    for seed in sample(0..5, 1) {
         let mut upgrade = Upgrade::new(seed, 3, |_| {});
         upgrade.run_for(A_WHILE);
         upgrade.world.kill(3);
@@ -198,7 +199,7 @@ fn a_member_that_is_down_delays_the_switch_until_it_is_removed() {
 /// 4. The old version must stay in force until a later leader switches.
 #[test]
 fn an_uncommitted_switch_has_no_effect() {
-    for seed in 0..10 {
+    for seed in sample(0..10, 1) {
         let mut upgrade = Upgrade::new(seed, 3, |_| {});
         upgrade.run_for(A_WHILE);
         let leader = upgrade.world.leader().expect("there is a leader");

@@ -178,7 +178,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(2000))]
+        #![proptest_config(ProptestConfig::with_cases(prerequisites::sample_size(2000, 100)))]
 
         #[test]
         fn any_bytes_give_only_well_formed_commands(stream in prop_oneof![hostile(), vec(any::<u8>(), 0..200)]) {
@@ -224,7 +224,7 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(8))]
+        #![proptest_config(ProptestConfig::with_cases(prerequisites::sample_size(8, 1)))]
 
         #[test]
         fn an_endless_stream_does_not_pile_up(start in hostile(), again in hostile(), filler: u8, len_max in 1..2000_usize) {

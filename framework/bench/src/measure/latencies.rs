@@ -135,6 +135,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(ProptestConfig::with_cases(prerequisites::sample_size(256, 32)))]
+
         #[test]
         fn a_merged_histogram_equals_one_that_recorded_all_values(one in durations(), two in durations()) {
             let (mut a, mut b, mut both) = (Latencies::default(), Latencies::default(), Latencies::default());

@@ -324,7 +324,7 @@ fn busy_operations() -> impl Strategy<Value = Vec<Operation<BusyOp, i8>>> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(20_000))]
+    #![proptest_config(ProptestConfig::with_cases(prerequisites::sample_size(20_000, 1000)))]
 
     #[test]
     fn agrees_with_trying_every_order(operations in busy_operations()) {

@@ -8,6 +8,7 @@ use hovercraft_core::storage::DiskSpace;
 use hovercraft_core::{Class, Context, Node, QueryContext, Reply, StateMachine};
 use lab::Scenario;
 use lab::scenario::Rule;
+use prerequisites::sample;
 use r2p2::client::{Completion, Kind, NotExecuted, Outcome};
 use r2p2::wire::BUNDLE_MAX;
 use simulator::registers::Request::{self, Add, Get};
@@ -223,7 +224,7 @@ fn a_lost_shared_answer_costs_one_repetition_and_no_second_effect() {
 
 #[test]
 fn a_bundle_takes_effect_once_whenever_its_leader_dies() {
-    for micros in (0..200).step_by(10) {
+    for micros in sample((0..200).step_by(10), 4) {
         let mut s = bundling(|_| {});
         let [leader, _, _] = s.cast();
         s.client(0).begin_together(WRITES);

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use hovercraft_core::node::StopReason;
+use prerequisites::sample;
 use simulator::registers::Request::Add;
 use simulator::world::DiskConfig;
 
@@ -15,7 +16,7 @@ use crate::common::{MS, SECOND};
 #[test]
 fn a_membership_change_survives_a_crash_of_the_leader_at_any_step() {
     for joins in [true, false] {
-        for outputs in 0..60 {
+        for outputs in sample(0..60, 6) {
             let mut s = group(3, 1).durable().seed(u64::from(outputs)).registers();
             let [leader, other, _] = s.cast();
             assert_eq!(s.add(1, 1), 1);

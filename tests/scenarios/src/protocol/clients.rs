@@ -7,6 +7,7 @@ use hovercraft_core::service::BoxError;
 use hovercraft_core::{Class, Context, QueryContext, Reply, StateMachine};
 use lab::Scenario;
 use lab::scenario::Rule;
+use prerequisites::sample;
 use r2p2::client::Outcome;
 use simulator::registers::Request::{self, Add, Get, Set};
 use simulator::registers::decode_reply;
@@ -120,7 +121,7 @@ fn a_write_is_fenced_by_a_later_copy_of_a_waiting_one() {
 /// detects the copy, but not the result.
 #[test]
 fn a_retransmission_in_an_expired_session_is_not_executed() {
-    for entries_kept in [1, 1000] {
+    for entries_kept in sample([1, 1000], 1) {
         let setup = Scenario::cluster(3).clients(2).with(|config| {
             config.client.retransmit_initial = 700 * SECOND;
             config.client.retransmit_min = 700 * SECOND;
@@ -204,7 +205,7 @@ fn the_leader_answers_again_after_the_replier_crashed() {
 /// first reply]: both replies have several packets, and both lose some.
 #[test]
 fn fragments_of_two_replies_are_not_mixed() {
-    for seed in 0..20 {
+    for seed in sample(0..20, 3) {
         let mut s = Scenario::cluster(3).seed(seed).clients(2).of(Wide::default);
         s.elect();
         s.lose("response").to(CLIENT).which(|flight| flight.packet.len() > 1000).every(3).first(20);

@@ -5,6 +5,7 @@ use std::time::Duration;
 use hovercraft_core::Mode;
 use lab::Scenario;
 use lab::overload::{Experiment, Flow, Pace, SHORT, Setup};
+use prerequisites::sample;
 use r2p2::client::{Kind, Outcome, Route};
 use simulator::registers::Request::{Add, Get};
 use simulator::{Party, Registers};
@@ -121,7 +122,7 @@ fn a_slow_service_answers_hundreds_of_clients_in_time() {
     let mut direct_reads = Setup { kind: Kind::Read, ..writes.clone() };
     direct_reads.world.client.direct_reads = true;
     let unreplicated = alone(Setup { kind: Kind::Read, ..writes.clone() });
-    for (setup, capacity) in [(writes, 40.0), (direct_reads, 120.0), (unreplicated, 40.0)] {
+    for (setup, capacity) in sample([(writes, 40.0), (direct_reads, 120.0), (unreplicated, 40.0)], 1) {
         let (mut experiment, flows) = (Experiment::new(&setup), [setup.flow(Pace::Rate(18.0 * capacity))]);
         experiment.offer(&[setup.flow(Pace::Rate(capacity / 2.0))], 2000 * MS);
         experiment.offer(&flows, 2500 * MS);
@@ -223,6 +224,7 @@ fn overloaded_processors(seed: u64, kind: Kind, datagram_micros: u64, rate: f64)
 /// §9: equal clients get equal shares. The swarm found this with the seeds 18442242781727721216 and
 /// 62404375474.
 #[test]
+#[ignore = "second tier"]
 fn clients_do_not_split_into_those_with_bundles_and_those_without() {
     for (kind, datagram_micros, rate) in [(Kind::Read, 179, 23_250.0), (Kind::Write, 224, 17_070.0)] {
         let (mut experiment, flows) = overloaded_processors(1, kind, datagram_micros, rate);

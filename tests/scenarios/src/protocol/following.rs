@@ -3,6 +3,7 @@
 use hovercraft_core::{Mode, NodeId};
 use lab::Scenario;
 use lab::scenario::Setup;
+use prerequisites::sample;
 use r2p2::client::Route;
 use simulator::World;
 use simulator::flight::Party;
@@ -34,7 +35,7 @@ const NEW: [NodeId; 3] = [NodeId(4), NodeId(5), NodeId(6)];
 fn clients_follow_a_group_whose_nodes_are_all_replaced() {
     for mode in [Mode::Hovercraft, Mode::Raft] {
         for unicast in [true, false] {
-            for seed in 0..10 {
+            for seed in sample(0..10, 1) {
                 let setup = clients(mode, unicast).seed(seed).with(|config| {
                     config.network.loss = 0.01;
                     config.node.durable = seed % 2 == 1;

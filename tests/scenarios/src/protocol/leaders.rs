@@ -5,6 +5,7 @@ use std::time::Duration;
 use hovercraft_core::consensus::Role;
 use lab::Scenario;
 use lab::scenario::Rule;
+use prerequisites::sample;
 use simulator::Party;
 use simulator::registers::Request::{Add, Get, Set};
 
@@ -63,7 +64,7 @@ fn a_new_leader_orders_requests_that_the_old_one_never_received() {
 ///    They must not be executed again.
 #[test]
 fn requests_survive_a_change_of_leader_and_take_effect_once() {
-    for seed in 0..4 {
+    for seed in sample(0..4, 1) {
         let setup = Scenario::cluster(5).with(|config| config.client.congestion_control = false);
         let mut s = setup.seed(seed).clients_send_once().registers();
         let [old, _, _, _, _] = s.cast();
@@ -228,7 +229,7 @@ fn a_connected_majority_replaces_a_leader_that_reaches_one_of_its_nodes() {
 /// operations must succeed.
 #[test]
 fn a_cut_link_causes_one_election_at_most() {
-    for seed in 1..=5 {
+    for seed in sample(1..=5, 1) {
         let mut s = Scenario::cluster(3).seed(seed).registers();
         let [leader, cut, _] = s.cast();
         let term = s.term(leader);

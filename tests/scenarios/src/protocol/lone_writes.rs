@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use lab::Scenario;
+use prerequisites::sample;
 use r2p2::client::Completion;
 use simulator::Party;
 use simulator::network::Latency;
@@ -65,7 +66,7 @@ fn a_distant_follower_loses_the_tie() {
 #[test]
 fn a_replier_that_dies_or_pauses_costs_one_timeout_at_most() {
     for dies in [false, true] {
-        for delay in (0..8).map(|step| HOP * step / 2) {
+        for delay in sample((0..8).map(|step| HOP * step / 2), 2) {
             let mut s = cluster(3, false);
             let (node, _) = replier(&mut s);
             s.client(0).begin(Add(1, 1));

@@ -9,6 +9,7 @@ use hovercraft_core::membership::{ChangeError, MemberRole};
 use hovercraft_core::node::{CommandError, StopReason};
 use hovercraft_core::{Incarnation, MemberId, NodeId};
 use lab::Scenario;
+use prerequisites::sample;
 use simulator::registers::Request::Add;
 use simulator::world::{DiskConfig, addresses};
 use simulator::{Party, World};
@@ -179,7 +180,7 @@ fn a_dead_node_can_be_replaced() {
 /// executed twice.
 #[test]
 fn all_nodes_can_be_replaced_under_load() {
-    for seed in 0..5 {
+    for seed in sample(0..5, 1) {
         for is_durable in [false, true] {
             let setup = group(3, 3).seed(seed).clients(2).with(|config| config.network.loss = 0.01);
             let mut s = if is_durable { setup.durable() } else { setup }.registers();

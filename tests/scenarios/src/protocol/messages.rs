@@ -1,6 +1,7 @@
 //! Messages between nodes that are lost or arrive too early or too late (protocol.md §5, §6.6).
 
 use lab::Scenario;
+use prerequisites::sample;
 use simulator::Registers;
 use simulator::registers::Request::{Add, Set};
 
@@ -51,7 +52,7 @@ fn a_commit_notice_commits_nothing_in_a_divergent_log() {
 #[test]
 fn the_last_message_of_an_idle_group_is_retransmitted_if_it_is_lost() {
     // Followers in a group of three commit early. In a group of five they wait for a notice.
-    for nodes in [3, 5] {
+    for nodes in sample([3, 5], 1) {
         for what in ["append", "commit_notice", "append_ack"] {
             for victims in 1..u64::from(nodes) {
                 let mut s = Scenario::cluster(nodes).clients_send_once().registers();

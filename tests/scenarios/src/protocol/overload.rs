@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use hovercraft_core::Mode;
 use lab::Scenario;
+use prerequisites::sample;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use simulator::registers::Request::Add;
@@ -94,7 +95,7 @@ fn terms_on_an_overloaded_machine(seed: u64, wait: Duration) -> u64 {
 /// electing leaders in place of living ones.
 #[test]
 fn an_overloaded_machine_causes_few_elections() {
-    for seed in 1..=3 {
+    for seed in sample(1..=3, 1) {
         let terms = terms_on_an_overloaded_machine(seed, 300 * MS);
         println!("seed {seed}: {terms} terms in 10 minutes");
         assert!(terms <= 10, "seed {seed}: {terms} terms");

@@ -10,6 +10,7 @@ use hovercraft_core::node::{ChangedReplies, StatusReport, StopReason};
 use hovercraft_core::service::BoxError;
 use hovercraft_core::{Class, Context, LogIndex, NodeId, QueryContext, Reply, StateMachine};
 use lab::Scenario;
+use prerequisites::sample;
 use r2p2::wire::{Header, Packet};
 use simulator::registers::Request::Add;
 use simulator::world::Program;
@@ -232,7 +233,7 @@ fn with_changed_node(nodes: u16, change: impl FnOnce(&mut WorldConfig)) -> (Clus
 
 #[test]
 fn no_node_can_stop_until_an_operator_decides_between_two_programs() {
-    for goes_back in [false, true] {
+    for goes_back in sample([false, true], 1) {
         let (mut c, upgraded) = with_changed_node(5, |_| {});
         let leader = c.s.leader().unwrap();
         c.restart(leader, 1, None);

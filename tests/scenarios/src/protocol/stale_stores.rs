@@ -6,6 +6,7 @@ use hovercraft_core::node::StopReason;
 use hovercraft_core::storage::starts::STARTS_MAX;
 use lab::Scenario;
 use lab::scenario::Rule;
+use prerequisites::sample;
 use simulator::registers::Request::{Add, Get};
 
 use crate::common::{MS, SECOND};
@@ -101,7 +102,7 @@ fn the_write_survives(s: &mut Scenario, forgets: u16, absent: &[u16]) {
 /// §7.5 [the cluster is idle between the copy and the next start]
 #[test]
 fn a_stale_store_that_lacks_only_a_start_is_noticed() {
-    for nodes in [3, 5] {
+    for nodes in sample([3, 5], 1) {
         for (of_leader, while_running) in [(false, false), (false, true), (true, false), (true, true)] {
             let (mut s, forgets, absent) = lose_a_write_after_a_start(Copying { nodes, of_leader, while_running });
             the_write_survives(&mut s, forgets, &absent);

@@ -8,6 +8,7 @@ use hovercraft_core::applier::{ApplierCounters, MESSAGE_BYTES_MAX};
 use hovercraft_core::client::Event;
 use hovercraft_core::service::{Typed, encode};
 use hovercraft_core::{Class, ClientId, Context, QueryContext, Service, Timing};
+use prerequisites::sample;
 use r2p2::Instant;
 use r2p2::client::Kind;
 use r2p2::wire::{INBOX_BYTES, MESSAGE_COST};
@@ -158,7 +159,7 @@ fn a_watcher_without_loss_sends_no_sack_and_gets_no_probe() {
 
 #[test]
 fn lost_messages_are_repaired_as_fast_as_they_flow() {
-    for (seed, per_milli, loss) in [(2, 3, 0.01), (3, 3, 0.05), (4, 30, 0.01), (5, 30, 0.05)] {
+    for (seed, per_milli, loss) in sample([(2, 3, 0.01), (3, 3, 0.05), (4, 30, 0.01), (5, 30, 0.05)], 1) {
         let mut watch = Watch::new(seed, |config| config.network.loss = loss);
         watch.publish(400, per_milli, 20);
         let (median, longest) = watch.finish_complete();

@@ -8,6 +8,7 @@ use hovercraft_core::service::BoxError;
 use hovercraft_core::{Class, Context, Mode, QueryContext, Reply, StateMachine};
 use lab::Scenario;
 use lab::overload::{self, Experiment, Pace};
+use prerequisites::sample;
 use r2p2::client::{Kind, Outcome};
 use simulator::{NetworkConfig, Party, WorldConfig};
 
@@ -114,7 +115,9 @@ fn lose_some(s: &mut Scenario, id: u16) {
 /// §7.2: a node at a second site was down, and the clients go on writing.
 #[test]
 fn a_distant_node_catches_up_under_load() {
-    for (count, len, one_way, round_trips) in [(2000, 500, 30, 13), (2000, 500, 100, 13), (150, 30_000, 30, 15)] {
+    for (count, len, one_way, round_trips) in
+        sample([(2000, 500, 30, 13), (2000, 500, 100, 13), (150, 30_000, 30, 15)], 1)
+    {
         let (mut s, [leader, _, far]) = cluster(0, |_| {});
         miss(&mut s, far, count, len, one_way * MS);
         let is_near = |s: &Scenario| s.last(far) + u64::from(one_way) + 10 >= s.last(leader);
@@ -179,6 +182,7 @@ fn a_node_that_catches_up_leaves_room_for_clients() {
 /// §7.2: clients offer twice as much as links of 20 Mbit/s carry, and a follower is down for 3 s.
 /// They keep their rate when it returns, and it catches up once they leave it half of its link.
 #[test]
+#[ignore = "second tier"]
 fn a_node_behind_a_full_link_slows_no_client_and_catches_up_when_the_load_falls() {
     let setup = narrow_links();
     let mut experiment = Experiment::new(&setup);

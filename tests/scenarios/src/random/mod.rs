@@ -19,16 +19,20 @@ mod site;
 mod time;
 mod tolerance;
 
+use prerequisites::sample_size;
 use simulator::swarm::phases::ErrorWatch;
 use site::Site;
 
-/// Number of seeds for each scenario.
+/// Number of seeds for each scenario in a full sweep.
 const SEEDS: u64 = 12;
 
 /// Runs a scenario with each seed. Unless its service has a bug, no node may log an error.
 #[expect(clippy::disallowed_methods, reason = "the variable only says how many seeds to try")]
 fn check(scenario: fn(&mut Site), has_bug: bool) {
-    let seeds = std::env::var("SCENARIO_SEEDS").map_or(SEEDS, |count| count.parse().expect("a number of seeds"));
+    let seeds = match std::env::var("SCENARIO_SEEDS") {
+        Ok(count) => count.parse().expect("a number of seeds"),
+        Err(_) => sample_size(SEEDS, 2),
+    };
     for seed in 0..seeds {
         println!("seed {seed}");
         let watch = ErrorWatch::default();

@@ -11,6 +11,7 @@ use bytes::Bytes;
 use hovercraft_core::config::Mode;
 use hovercraft_core::service::BoxError;
 use hovercraft_core::{Class, Context, QueryContext, Reply, StateMachine};
+use prerequisites::sample;
 use r2p2::client::{Kind, Outcome, Ticket};
 use r2p2::wire::{Extensions, Header, MessageType, Policy, Session};
 use r2p2::{Address, MessageHead};
@@ -199,7 +200,7 @@ impl StateMachine for Verbose {
 #[test]
 fn a_sessionless_request_dropped_by_a_full_leader_is_not_executed_later() {
     let mut consistent = true;
-    for seed in 0..10 {
+    for seed in sample(0..10, 2) {
         let mut world = cluster_of(seed, 3, |config| {
             config.client.sessions = false;
             config.node.limits.unordered.count_max = 4;
@@ -316,7 +317,7 @@ fn sessionless_request(rid: u16, body: &[u8]) -> Bytes {
 /// Arbitrary packets from clients must not make a node panic or stop the group.
 #[test]
 fn arbitrary_client_packets_do_not_stop_the_group() {
-    for seed in 0..20 {
+    for seed in sample(0..20, 2) {
         let mut rng = SmallRng::seed_from_u64(seed);
         let mut world = cluster_of(seed, 3, |config| {
             config.node.mode = if seed % 4 == 0 { Mode::Raft } else { Mode::Hovercraft };

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use hovercraft_core::node::{CommandError, StatusReport, StopReason};
 use hovercraft_core::service::{BoxError, DESCRIPTOR_LEN_MAX, Message, Migration, Versions, decode, encode};
 use hovercraft_core::{Class, Context, IntoStateMachine, Mode, NodeId, QueryContext, Reply, Service, StateMachine};
+use prerequisites::sample;
 use r2p2::client::{Kind, Outcome};
 use serde::{Deserialize, Serialize};
 use simulator::world::Program;
@@ -263,7 +264,7 @@ pub(super) fn hold(seed: u64) {
 
 #[test]
 fn a_hold_keeps_the_version_until_it_is_released() {
-    (0..2).for_each(hold);
+    sample(0..2, 1).for_each(hold);
 }
 
 /// The member that was left out stops with the old program, and then does not start with it.
@@ -336,7 +337,7 @@ pub(super) fn join_without_previous(seed: u64) {
 
 #[test]
 fn the_next_program_joins_without_the_previous_service() {
-    (0..4).for_each(join_without_previous);
+    sample(0..4, 1).for_each(join_without_previous);
 }
 
 /// The migration fails on all nodes, which keep their logs in memory.
@@ -354,7 +355,7 @@ pub(super) fn failed_migration(seed: u64) {
 
 #[test]
 fn a_failed_migration_is_not_skipped_and_a_corrected_program_continues() {
-    (0..2).for_each(failed_migration);
+    sample(0..2, 1).for_each(failed_migration);
 }
 
 /// Registers with a descriptor of the greatest length.
@@ -437,7 +438,7 @@ pub(super) fn next_format(seed: u64) {
 
 #[test]
 fn the_format_changes_when_all_members_know_the_next_one_and_each_can_go_back_until_then() {
-    (0..2).for_each(next_format);
+    sample(0..2, 1).for_each(next_format);
 }
 
 pub(super) fn earlier_release(seed: u64) {

@@ -158,6 +158,8 @@ fn any_fate() -> impl Strategy<Value = Fate> {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(prerequisites::sample_size(256, 32)))]
+
     /// Every item that arrives is passed on, and none is passed on twice.
     #[test]
     fn passes_on_each_item_exactly_once(batches in prop::collection::vec((0..60u64, any_fate()), 0..60)) {

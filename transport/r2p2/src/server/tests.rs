@@ -411,7 +411,10 @@ fn long_replies_to_two_copies_of_a_request_are_not_joined() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig {
+        failure_persistence: None,
+        ..ProptestConfig::with_cases(prerequisites::sample_size(256, 32))
+    })]
 
     #[test]
     fn any_datagrams_are_safe_and_memory_stays_bounded(

@@ -1,5 +1,6 @@
 //! Entries with several operations (protocol.md §3.8).
 
+use prerequisites::sample;
 use r2p2::wire::{BundleWriter, Items};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -197,7 +198,7 @@ fn transcript(seed: u64, mut apply: impl FnMut(&mut Applier, Committed, &mut Tra
 
 #[test]
 fn a_bundle_has_the_same_results_whole_with_pauses_and_one_by_one() {
-    for seed in 0..60 {
+    for seed in sample(0..60, 6) {
         let one_by_one = transcript(seed, |node, entry, send| {
             entry.split().for_each(|operation| _ = node.handle(Work::Apply(operation), send));
         });

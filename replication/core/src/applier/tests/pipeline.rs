@@ -1,6 +1,7 @@
 use std::cell::RefCell;
 use std::collections::VecDeque;
 
+use prerequisites::{is_full_sweep, sample};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
@@ -11,7 +12,7 @@ use crate::service::{BoxError, SessionEnd};
 #[test]
 fn requests_in_flight_change_neither_state_nor_answers() {
     let mut deepest = 0;
-    for seed in 0..200 {
+    for seed in sample(0..200, 20) {
         let mut rng = SmallRng::seed_from_u64(seed);
         let log = random_log(&mut rng);
         let [plain, pipelined] = [1, 20].map(|sight| {
@@ -30,7 +31,10 @@ fn requests_in_flight_change_neither_state_nor_answers() {
         });
         assert!(plain == pipelined, "seed {seed}");
     }
-    assert_eq!(deepest, Remote::IN_FLIGHT_MAX);
+    assert!(deepest <= Remote::IN_FLIGHT_MAX);
+    if is_full_sweep() {
+        assert_eq!(deepest, Remote::IN_FLIGHT_MAX);
+    }
 }
 
 /// Returns a log with copies, fenced requests, seqs above the window, skipped entries and timers.

@@ -6,7 +6,7 @@ use super::*;
 use crate::session::REPLY_COST;
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(128))]
+    #![proptest_config(ProptestConfig::with_cases(prerequisites::sample_size(128, 16)))]
 
     #[test]
     fn each_seq_takes_effect_at_most_once_and_replicas_agree(

@@ -5,6 +5,8 @@ use proptest::prelude::*;
 use super::*;
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(prerequisites::sample_size(256, 32)))]
+
     #[test]
     fn behaves_like_the_model(
         steps in prop::collection::vec(step(), 1..300),

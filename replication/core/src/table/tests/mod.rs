@@ -246,6 +246,8 @@ fn any_step() -> impl Strategy<Value = Step> {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(prerequisites::sample_size(256, 32)))]
+
     #[test]
     fn a_table_behaves_like_a_map_whenever_it_is_copied_saved_or_restored(steps in prop::collection::vec(any_step(), 0..120)) {
         let disk = Disk::default();

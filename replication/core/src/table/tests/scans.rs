@@ -114,6 +114,8 @@ fn any_step() -> impl Strategy<Value = Step> {
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig::with_cases(prerequisites::sample_size(256, 32)))]
+
     #[test]
     fn remembered_gaps_hide_no_row(steps in prop::collection::vec(any_step(), 0..60)) {
         let replica = Replica::start(&Disk::default(), Holder::default());

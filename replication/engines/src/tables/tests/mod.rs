@@ -12,6 +12,7 @@ use std::process::{Command, Stdio};
 
 use hovercraft_core::table::{MemoryVersion, Scan};
 use hovercraft_runtime::entropy;
+use prerequisites::sample;
 
 use super::*;
 
@@ -225,7 +226,7 @@ fn a_process_that_is_killed_keeps_each_commit_that_has_returned() {
             .for_each(|round| println!("committed {:?}", commit(&engine, round).unwrap()));
     }
     let (place, mut rounds) = (Place::new(), 0);
-    for kill in 0..20 {
+    for kill in sample(0..20, 4) {
         let mut command = Command::new(std::env::current_exe().unwrap());
         command.args(["a_process_that_is_killed", "--nocapture"]).env(CHILD, format!("{rounds} {}", place.0.display()));
         let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
@@ -244,7 +245,8 @@ fn a_process_that_is_killed_keeps_each_commit_that_has_returned() {
 
 #[test]
 fn a_failed_write_or_sync_loses_no_commit_and_a_full_disk_only_delays_one() {
-    for (error, passing) in [libc::ENOSPC, libc::EIO].into_iter().flat_map(|it| (0..24).map(move |n| (it, n))) {
+    let faults = [libc::ENOSPC, libc::EIO].into_iter().flat_map(|error| sample(0..24, 4).map(move |n| (error, n)));
+    for (error, passing) in faults {
         let place = Place::new();
         let (mut engine, mut rounds) = (place.open(false).unwrap(), 0);
         // Some faults meet the first commit, up to its manifest, and the others the compaction too.

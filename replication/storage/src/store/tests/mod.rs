@@ -15,6 +15,7 @@ use hovercraft_core::id::{GroupId, Incarnation, NodeId};
 use hovercraft_core::log::entry::ENTRY_LEN;
 use hovercraft_core::membership::{Addresses, Membership};
 use hovercraft_core::storage::{HardState, Journal, MemoryJournal, PeerStorage, StoredRecord};
+use prerequisites::sample;
 
 use super::*;
 use crate::fixture::TestFile;
@@ -450,7 +451,7 @@ fn crash_everywhere(
         directory.open_as(safety).and_then(|mut store| Ok((Contents::load(&mut store)?, store)))
     };
     for changes in 0.. {
-        for variant in 0..8 {
+        for variant in sample(0..8, 2) {
             let directory = TestStore::with_seed(u64::from(changes) << 8 | variant);
             directory.0.set_trap(Some((Trap::Crash, changes)));
             let done = load(&directory).map_or(0, |(_, mut store)| {

@@ -1,5 +1,7 @@
 //! Tests of durability `os`, where batches are written but not synced.
 
+use prerequisites::sample;
+
 use super::*;
 
 /// Opens or creates the store of a node with durability `os`, and loads it.
@@ -70,7 +72,7 @@ fn second_batch() -> (TestStore, [Vec<u8>; 2], usize, usize) {
 #[test]
 fn a_truncated_batch_never_reappears() {
     let (directory, [before, after], begin, end) = second_batch();
-    for cut in (begin..end).step_by(8) {
+    for cut in sample((begin..end).step_by(8), 8) {
         let copy = directory.copy();
         copy.segment(1).write([&after[..cut], &before[cut..]].concat());
         let (mut store, stored) = load(&copy).unwrap();

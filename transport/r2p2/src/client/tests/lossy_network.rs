@@ -41,7 +41,7 @@ fn the_timeout_adapts_to_a_slow_server() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 100, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig::with_cases(prerequisites::sample_size(100, 16)))]
 
     /// Nodes are replaced one at a time. Without loss every operation succeeds, and with loss no
     /// operation is executed twice.
@@ -76,7 +76,7 @@ proptest! {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 200, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig::with_cases(prerequisites::sample_size(200, 32)))]
 
     /// The client's part of protocol.md §6.8 and §6.9. Each operation ends once: with the reply of
     /// its only execution, or as unknown. No state remains afterwards.

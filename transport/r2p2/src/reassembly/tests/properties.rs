@@ -7,7 +7,10 @@ use crate::wire::SEAL_LEN;
 use crate::wire::tests::{any_extensions, plausible_packet};
 
 proptest! {
-    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig {
+        failure_persistence: None,
+        ..ProptestConfig::with_cases(prerequisites::sample_size(256, 32))
+    })]
 
     /// The reassembled message equals the original, whatever the order and retransmission of its
     /// packets.

@@ -46,7 +46,7 @@ enum Value {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(3000))]
+    #![proptest_config(ProptestConfig::with_cases(prerequisites::sample_size(3000, 300)))]
 
     #[test]
     fn old_values_keep_their_meaning_in_every_accepted_type(seed: u64) {

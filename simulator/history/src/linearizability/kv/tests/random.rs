@@ -1,5 +1,6 @@
 //! Random histories, with and without a planted mistake.
 
+use prerequisites::sample;
 use proptest::prelude::*;
 use r2p2::Instant;
 use rand::rngs::SmallRng;
@@ -184,7 +185,7 @@ fn long_histories_are_decided() {
     let history = workload.run();
     passes(&history);
     fails(&with_impossible_reply(&history, 1).unwrap());
-    for seed in 0..3 {
+    for seed in sample(0..3, 1) {
         fails(&with_stale_read(&history, seed));
     }
 }
@@ -196,7 +197,7 @@ fn histories_of_many_clients_on_one_key_are_decided() {
         let history = workload.run();
         passes(&history);
         fails(&with_impossible_reply(&history, 1).unwrap());
-        for seed in 0..3 {
+        for seed in sample(0..3, 1) {
             fails(&with_stale_read(&history, seed));
         }
     }
