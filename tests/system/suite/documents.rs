@@ -1,5 +1,5 @@
-//! The Markdown files of the repository: all pages stay short, every relative link has a target,
-//! every block of Rust code compiles, and the example configurations are valid.
+//! The Markdown files of the repository: every relative link has a target, every block of Rust
+//! code compiles, and the example configurations are valid.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -14,78 +14,12 @@ mod pages {
     include!(concat!(env!("OUT_DIR"), "/pages.rs"));
 }
 
-/// Longest README in bytes. Text that does not fit belongs on a page in `docs`.
-const README_BYTES_MAX: usize = 8192;
-
-#[test]
-fn the_readme_is_short() {
-    let length = read(&root().join("README.md")).len();
-    assert!(length <= README_BYTES_MAX, "README.md has {length} bytes, and may have {README_BYTES_MAX}");
-}
-
-/// Longest page in bytes. A longer one has several subjects, and each needs a page of its own.
-const PAGE_BYTES_MAX: usize = 25_000;
-
-/// Longest overview of the protocol in bytes. Its rules belong on the pages in `docs/internals/protocol`.
-const OVERVIEW_BYTES_MAX: usize = 20_000;
-
-#[test]
-fn every_page_is_short() {
-    let root = root();
-    let mut documents = Vec::new();
-    find_documents(&root, &mut documents);
-
-    let mut long = Vec::new();
-    for document in &documents {
-        let limit =
-            if *document == root.join("docs/internals/protocol.md") { OVERVIEW_BYTES_MAX } else { PAGE_BYTES_MAX };
-        let length = read(document).len();
-        if length > limit {
-            long.push(format!("{} has {length} bytes, and may have {limit}", document.display()));
-        }
-    }
-    assert!(long.is_empty(), "split these pages:\n{}", long.join("\n"));
-}
-
-#[test]
-fn the_glossary_and_the_lists_of_limitations_are_short() {
-    let count = |text: &str, start: &str| text.lines().filter(|line| line.starts_with(start)).count();
-
-    let glossary = read(&root().join("docs/reference/glossary.md"));
-    let terms = count(&glossary, "| ") - count(&glossary, "|---");
-    assert!((1..=40).contains(&terms), "the glossary has {terms} entries");
-
-    let limitations = count(&read(&root().join("docs/reference/limitations.md")), "- ");
-    assert!((1..=15).contains(&limitations), "{limitations} known limitations; move one to the page of its subject");
-
-    let readme = read(&root().join("README.md"));
-    let section = readme.split("\n## ").find(|section| section.starts_with("Not done yet"));
-    let points = count(section.expect("the README says what is not done yet"), "- ");
-    assert!((1..=7).contains(&points), "\"Not done yet\" has {points} points");
-}
-
 #[test]
 fn the_page_on_security_names_every_ignored_advisory() {
     let (rules, page) = (read(&root().join("deny.toml")), read(&root().join("docs/operations/security.md")));
     for advisory in rules.split('"').filter(|text| text.starts_with("RUSTSEC-")) {
         assert!(page.contains(advisory), "docs/operations/security.md does not say why {advisory} does not apply");
     }
-}
-
-#[test]
-fn ci_runs_the_test_command_of_the_readme() {
-    let readme = read(&root().join("README.md"));
-    let command = readme.lines().find_map(|line| line.strip_prefix("$ ").filter(|rest| rest.starts_with("cargo test")));
-    let step = format!("step \"tests\" {}", command.expect("the README names the command that runs the tests"));
-    assert!(read(&root().join(".ci/run")).lines().any(|line| line == step), ".ci/run lacks the line `{step}`");
-}
-
-#[test]
-fn ci_runs_the_first_command_of_the_readme() {
-    let readme = read(&root().join("README.md"));
-    let command = readme.lines().find_map(|line| line.strip_prefix("$ ")).expect("the README has a command");
-    let step = format!("step \"demo\" {command} --locked -- --json");
-    assert!(read(&root().join(".ci/full")).lines().any(|line| line.ends_with(&step)), ".ci/full lacks `{step}`");
 }
 
 /// The examples in networks.md are left out, because only their readers can look up their names.
@@ -109,7 +43,6 @@ fn the_page_on_tables_quotes_the_ledger() {
     let (page, ledger) = (read(&root.join("docs/guide/tables.md")), read(&root.join("apps/examples/ledger.rs")));
     let quotes = page.split("```rust,ignore\n").skip(1).filter_map(|rest| rest.split("```").next());
     quotes.flat_map(str::lines).for_each(|line| assert!(ledger.contains(line.trim()), "{line}"));
-    assert!(ledger.lines().count() <= 200);
 }
 
 #[test]

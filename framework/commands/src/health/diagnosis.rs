@@ -502,6 +502,12 @@ mod tests {
     }
 
     #[test]
+    fn damaged_data_is_a_cause() {
+        let damaged = CounterValue { name: "node.journal_damaged".into(), value: 1 };
+        assert_eq!(causes(|all| all.nodes[1].now.counters.push(damaged)), ["DiskDamaged"]);
+    }
+
+    #[test]
     fn an_overload_explains_slow_operations_and_hides_no_failure() {
         let slow = |all: &mut Interval| {
             all.nodes[0].now.counters = vec![CounterValue { name: "operation.slow".into(), value: 9 }]

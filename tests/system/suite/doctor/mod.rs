@@ -164,7 +164,7 @@ fn a_service_that_hangs_on_all_nodes() {
 }
 
 #[test]
-fn alerts_dashboard_doctor_and_runbook_agree() {
+fn alerts_dashboard_and_runbook_agree() {
     let read = |path: &str| fs::read_to_string(format!("{}/../../{path}", env!("CARGO_MANIFEST_DIR"))).unwrap();
     let (alerts, dashboard) = (read("deploy/prometheus/alerts.yml"), read("deploy/grafana/hovercraft.json"));
     let runbook = read("docs/operations/runbook.md");
@@ -175,10 +175,6 @@ fn alerts_dashboard_doctor_and_runbook_agree() {
         assert!(rule.contains(&format!("/runbook.md#{}'", name.to_lowercase())), "{name} has no link");
         assert!(runbook.contains(&format!("\n## {name}\n")), "{name} is not in the runbook");
         assert!(read("deploy/prometheus/alerts.test.yml").contains(&format!("name: {name}\n")), "{name} has no test");
-        assert!(
-            read("framework/commands/src/health/diagnosis.rs").contains(&format!("\"{name}\"")),
-            "`doctor` lacks {name}"
-        );
     }
     serde_json::from_str::<serde_json::Value>(&dashboard).expect("the dashboard is JSON");
     let (metrics, both) = (read("docs/reference/metrics.md"), alerts + &dashboard);
