@@ -1,4 +1,4 @@
-//! A cluster of three nodes under light load, and its examination.
+//! A cluster of three nodes under light load, and the checks of its alerts and findings.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -22,38 +22,38 @@ use system_tests::{fresh_directory, local_config, run, until};
 use super::prometheus::{firing, scrape};
 use crate::metrics::{free_tcp_ports, has_promtool};
 
-pub(super) struct Patient {
+pub(super) struct MonitoredCluster {
     /// Sets the number of operations in flight. Dropping it ends the load.
     load: Sender<usize>,
     /// The nodes that run in this process.
-    threads: Vec<(RunningNode, Arc<Mutex<Option<Flaw>>>)>,
-    /// Whether promtool is installed. Without it, only `doctor` examines the cluster.
+    threads: Vec<(RunningNode, Arc<Mutex<Option<Fault>>>)>,
+    /// Whether promtool is installed. Without it, only `doctor` checks the cluster.
     checks_alerts: bool,
     pub(super) nodes: Nodes,
 }
 
-impl Patient {
+impl MonitoredCluster {
     /// A healthy cluster of durable processes.
     pub(super) fn of_processes() -> Self {
-        let mut patient = Self::new(Durability::Sync);
-        (1..=3).for_each(|id| patient.nodes.start(id));
-        patient.is_healthy();
-        patient
+        let mut cluster = Self::new(Durability::Sync);
+        (1..=3).for_each(|id| cluster.nodes.start(id));
+        cluster.wait_until_healthy();
+        cluster
     }
 
-    /// A healthy cluster whose service can get flaws.
+    /// A healthy cluster whose service can get faults.
     pub(super) fn of_threads() -> Self {
-        let mut patient = Self::new(Durability::Memory);
-        for entry in &patient.nodes.config.nodes {
-            let flaw = Arc::default();
-            let service = Flawed { count: 0, flaw: Arc::clone(&flaw) };
-            patient
+        let mut cluster = Self::new(Durability::Memory);
+        for entry in &cluster.nodes.config.nodes {
+            let fault = Arc::default();
+            let service = FaultyService { count: 0, fault: Arc::clone(&fault) };
+            cluster
                 .threads
-                .push((hovercraft::start(&patient.nodes.config, entry.node(), "flawed", service).unwrap(), flaw));
+                .push((hovercraft::start(&cluster.nodes.config, entry.node(), "faulty", service).unwrap(), fault));
         }
-        patient.nodes.init(&[]).good();
-        patient.is_healthy();
-        patient
+        cluster.nodes.init(&[]).good();
+        cluster.wait_until_healthy();
+        cluster
     }
 
     fn new(durability: Durability) -> Self {
@@ -84,13 +84,13 @@ impl Patient {
         self.load.send(operations).expect("the load runs");
     }
 
-    pub(super) fn infect(&self, ids: &[usize], flaw: Flaw) {
-        ids.iter().for_each(|id| *self.threads[id - 1].1.lock().unwrap() = Some(flaw));
+    pub(super) fn inject(&self, ids: &[usize], fault: Fault) {
+        ids.iter().for_each(|id| *self.threads[id - 1].1.lock().unwrap() = Some(fault));
     }
 
     /// Blocks the service on all nodes until the result is dropped.
-    pub(super) fn hang(&self) -> Vec<MutexGuard<'_, Option<Flaw>>> {
-        self.threads.iter().map(|(_, flaw)| flaw.lock().unwrap()).collect()
+    pub(super) fn hang(&self) -> Vec<MutexGuard<'_, Option<Fault>>> {
+        self.threads.iter().map(|(_, fault)| fault.lock().unwrap()).collect()
     }
 
     /// Starts n3 again, with a command prefix and a configuration of its own.
@@ -102,20 +102,20 @@ impl Patient {
         self.nodes.start_by(3, wrapper, &path);
     }
 
-    pub(super) fn is_healthy(&self) {
+    pub(super) fn wait_until_healthy(&self) {
         self.nodes.cluster(&["wait", "--timeout", "60"]).good();
-        self.examine_until("the cluster is healthy", "all nodes keep up", BTreeSet::is_empty);
+        self.diagnose_until("the cluster is healthy", "all nodes keep up", BTreeSet::is_empty);
     }
 
     /// `detail` is part of what `doctor` says.
-    pub(super) fn suffers_from(&self, cause: &str, detail: &str, consequences: &[&str]) {
-        self.examine_until(cause, detail, |found| {
+    pub(super) fn expect_finding(&self, cause: &str, detail: &str, consequences: &[&str]) {
+        self.diagnose_until(cause, detail, |found| {
             found.contains(cause) && found.iter().all(|name| name == cause || consequences.contains(&name.as_str()))
         });
     }
 
-    /// Repeats the examination until the findings of `doctor` and the alerts are both right.
-    fn examine_until(&self, what: &str, detail: &str, are_right: impl Fn(&BTreeSet<String>) -> bool) {
+    /// Runs `doctor` repeatedly, until its findings and the alerts are both right.
+    fn diagnose_until(&self, what: &str, detail: &str, are_right: impl Fn(&BTreeSet<String>) -> bool) {
         let path = self.nodes.path();
         until(what, || {
             let before = scrape(&self.nodes.config);
@@ -142,7 +142,7 @@ impl Patient {
     }
 }
 
-impl Drop for Patient {
+impl Drop for MonitoredCluster {
     fn drop(&mut self) {
         self.nodes.kill_all();
         self.nodes.config.data_dir.iter().for_each(|directory| _ = fs::remove_dir_all(directory));
@@ -150,19 +150,19 @@ impl Drop for Patient {
 }
 
 #[derive(Clone, Copy)]
-pub(super) enum Flaw {
+pub(super) enum Fault {
     Slow,
     Miscounts,
     Panics,
 }
 
 /// Counts requests.
-struct Flawed {
+struct FaultyService {
     count: u64,
-    flaw: Arc<Mutex<Option<Flaw>>>,
+    fault: Arc<Mutex<Option<Fault>>>,
 }
 
-impl StateMachine for Flawed {
+impl StateMachine for FaultyService {
     fn classify(_: &[u8]) -> Class {
         Class::Write
     }
@@ -170,12 +170,12 @@ impl StateMachine for Flawed {
     #[expect(clippy::disallowed_methods, reason = "a slow service that leaves the processors to other tests")]
     fn apply(&mut self, _: &mut Context<'_>, _: &Bytes, _: &mut Reply) {
         self.count += 1;
-        let flaw = *self.flaw.lock().unwrap();
-        match flaw {
+        let fault = *self.fault.lock().unwrap();
+        match fault {
             None => {}
-            Some(Flaw::Slow) => thread::sleep(Duration::from_millis(1)),
-            Some(Flaw::Miscounts) => self.count += 1,
-            Some(Flaw::Panics) => panic!("this panic is part of the test"),
+            Some(Fault::Slow) => thread::sleep(Duration::from_millis(1)),
+            Some(Fault::Miscounts) => self.count += 1,
+            Some(Fault::Panics) => panic!("this panic is part of the test"),
         }
     }
 

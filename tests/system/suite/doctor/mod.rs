@@ -1,7 +1,7 @@
-//! A cluster falls ill in many ways. Each time the right alert fires, and `doctor` names the
-//! symptom.
+//! For each kind of fault in a running cluster, the right alert fires and `doctor` reports the
+//! right finding.
 //!
-//! Every test first sees the cluster without any alert or finding. The illness must then cause its
+//! Every test first sees the cluster without any alert or finding. The fault must then cause its
 //! own alert, and no others except its known consequences.
 
 mod harness;
@@ -16,7 +16,7 @@ use hovercraft_runtime::keys::create_cluster;
 use system_tests::disks::Disks;
 use system_tests::multicast_works;
 
-use self::harness::{Flaw, Patient};
+use self::harness::{Fault, MonitoredCluster};
 
 /// Returns the words of a command prefix, or `None` if its `tool` does not work on this machine.
 fn wrapper(tool: &str, command: &str) -> Option<Vec<OsString>> {
@@ -30,13 +30,13 @@ fn wrapper(tool: &str, command: &str) -> Option<Vec<OsString>> {
 #[test]
 #[ignore = "second tier"]
 fn a_dead_node_and_then_a_lost_majority() {
-    let patient = Patient::of_processes();
-    patient.nodes.signal(3, libc::SIGKILL);
-    patient.suffers_from("NodeDown", "n3", &[]);
-    patient.nodes.signal(2, libc::SIGKILL);
-    patient.suffers_from("NotServing", "1 of 3", &[]);
-    patient.nodes.signal(1, libc::SIGKILL);
-    patient.suffers_from("NotServing", "no node answers", &[]);
+    let cluster = MonitoredCluster::of_processes();
+    cluster.nodes.signal(3, libc::SIGKILL);
+    cluster.expect_finding("NodeDown", "n3", &[]);
+    cluster.nodes.signal(2, libc::SIGKILL);
+    cluster.expect_finding("NotServing", "1 of 3", &[]);
+    cluster.nodes.signal(1, libc::SIGKILL);
+    cluster.expect_finding("NotServing", "no node answers", &[]);
 }
 
 #[test]
@@ -44,25 +44,25 @@ fn a_dead_node_and_then_a_lost_majority() {
 fn a_slow_disk() {
     let strace = "strace -D -f --seccomp-bpf -o /dev/null -e trace=fdatasync -e inject=fdatasync:delay_exit=70000";
     let Some(strace) = wrapper("strace", strace) else { return };
-    let mut patient = Patient::of_processes();
-    patient.restart_n3(&strace, |_| {});
-    patient.suffers_from("DiskSlow", "n3", &["OperationsSlow"]);
+    let mut cluster = MonitoredCluster::of_processes();
+    cluster.restart_n3(&strace, |_| {});
+    cluster.expect_finding("DiskSlow", "n3", &["OperationsSlow"]);
 }
 
 #[test]
 #[ignore = "second tier"]
 fn a_nearly_full_disk() {
     let Some(disks) = Disks::new() else { return };
-    let mut patient = Patient::of_processes();
-    patient.nodes.cluster(&["quota", "32MiB"]).good();
-    let small = patient.nodes.directory().join("small");
+    let mut cluster = MonitoredCluster::of_processes();
+    cluster.nodes.cluster(&["quota", "32MiB"]).good();
+    let small = cluster.nodes.directory().join("small");
     disks.mount(&small, 256 << 20);
-    patient.restart_n3(&disks.enter(), |config| (config.data_dir, config.nodes[2].join) = (Some(small.clone()), true));
-    patient.is_healthy();
+    cluster.restart_n3(&disks.enter(), |config| (config.data_dir, config.nodes[2].join) = (Some(small.clone()), true));
+    cluster.wait_until_healthy();
     let (available, _) = disk_space(&disks.inside(&small)).unwrap();
     fs::write(disks.inside(&small).join("ballast"), vec![0; available as usize - (20 << 20)]).unwrap();
-    patient.suffers_from("DiskNearlyFull", "n3", &["DiskLacksRoom"]);
-    patient.suffers_from("DiskLacksRoom", "n3", &["DiskNearlyFull"]);
+    cluster.expect_finding("DiskNearlyFull", "n3", &["DiskLacksRoom"]);
+    cluster.expect_finding("DiskLacksRoom", "n3", &["DiskNearlyFull"]);
 }
 
 #[test]
@@ -71,19 +71,19 @@ fn a_deaf_node() {
     if !multicast_works() {
         return;
     }
-    let mut patient = Patient::of_processes();
-    patient.restart_n3(&[], |config| {
+    let mut cluster = MonitoredCluster::of_processes();
+    cluster.restart_n3(&[], |config| {
         config.request_group = format!("239.192.255.253:{}", config.request_group.port()).parse().unwrap();
     });
-    patient.suffers_from("NodeDeaf", "n3", &[]);
+    cluster.expect_finding("NodeDeaf", "n3", &[]);
 }
 
 #[test]
 #[ignore = "second tier"]
 fn a_lossy_link() {
-    let mut patient = Patient::of_processes();
-    patient.restart_n3(&[], |config| config.faults.loss = 0.1);
-    patient.suffers_from("PacketLoss", "n3", &["OperationsSlow"]);
+    let mut cluster = MonitoredCluster::of_processes();
+    cluster.restart_n3(&[], |config| config.faults.loss = 0.1);
+    cluster.expect_finding("PacketLoss", "n3", &["OperationsSlow"]);
 }
 
 #[test]
@@ -91,9 +91,9 @@ fn a_lossy_link() {
 fn a_wrong_clock() {
     let faketime = "env LD_PRELOAD=/usr/$LIB/faketime/libfaketimeMT.so.1 FAKETIME=+20 DONT_FAKE_MONOTONIC=1";
     let Some(faketime) = wrapper("faketime", faketime) else { return };
-    let mut patient = Patient::of_processes();
-    patient.restart_n3(&faketime, |_| {});
-    patient.suffers_from("ClockSkew", "n3 is 20.0 s ahead", &[]);
+    let mut cluster = MonitoredCluster::of_processes();
+    cluster.restart_n3(&faketime, |_| {});
+    cluster.expect_finding("ClockSkew", "n3 is 20.0 s ahead", &[]);
 }
 
 /// The clock of n3 jumps by a day while the node runs, until an operator confirms that.
@@ -102,65 +102,65 @@ fn a_wrong_clock() {
 fn a_clock_that_jumps() {
     let faketime = "env LD_PRELOAD=/usr/$LIB/faketime/libfaketimeMT.so.1 FAKETIME_NO_CACHE=1 DONT_FAKE_MONOTONIC=1";
     let Some(mut faketime) = wrapper("faketime", faketime) else { return };
-    let mut patient = Patient::of_processes();
-    let (file, next) = (patient.nodes.directory().join("offset"), patient.nodes.directory().join("next"));
+    let mut cluster = MonitoredCluster::of_processes();
+    let (file, next) = (cluster.nodes.directory().join("offset"), cluster.nodes.directory().join("next"));
     let set_clock = |offset| fs::write(&next, offset).and_then(|()| fs::rename(&next, &file)).unwrap();
     set_clock("+0");
     faketime.push(format!("FAKETIME_TIMESTAMP_FILE={}", file.display()).into());
-    patient.restart_n3(&faketime, |_| {});
-    patient.is_healthy();
+    cluster.restart_n3(&faketime, |_| {});
+    cluster.wait_until_healthy();
     set_clock("+1d");
-    patient.suffers_from("ClockJumped", "n3 has jumped ahead by 86400 s", &["ClockSkew"]);
-    assert!(patient.nodes.log(3).contains("the node refuses the jump"));
-    patient.nodes.cluster(&["accept-time", "--timeout", "60"]).good();
-    patient.suffers_from("ClockSkew", "n3 is 86400.0 s ahead", &[]);
+    cluster.expect_finding("ClockJumped", "n3 has jumped ahead by 86400 s", &["ClockSkew"]);
+    assert!(cluster.nodes.log(3).contains("the node refuses the jump"));
+    cluster.nodes.cluster(&["accept-time", "--timeout", "60"]).good();
+    cluster.expect_finding("ClockSkew", "n3 is 86400.0 s ahead", &[]);
 }
 
 #[test]
 #[ignore = "second tier"]
 fn a_wrong_key() {
-    let mut patient = Patient::of_processes();
-    let key = patient.nodes.directory().join("other-key");
+    let mut cluster = MonitoredCluster::of_processes();
+    let key = cluster.nodes.directory().join("other-key");
     create_cluster(&key).unwrap();
-    patient.restart_n3(&[], |config| config.key_file = Some(key));
-    patient.suffers_from("WrongKey", "wrong or expired key", &["NodeDown", "NodeBehind"]);
+    cluster.restart_n3(&[], |config| config.key_file = Some(key));
+    cluster.expect_finding("WrongKey", "wrong or expired key", &["NodeDown", "NodeBehind"]);
 }
 
 #[test]
 #[ignore = "second tier"]
 fn overload() {
-    let patient = Patient::of_threads();
-    patient.infect(&[1, 2, 3], Flaw::Slow);
-    patient.keep_in_flight(500);
-    patient.suffers_from("Overloaded", "n3 waits: socket", &[]);
+    let cluster = MonitoredCluster::of_threads();
+    cluster.inject(&[1, 2, 3], Fault::Slow);
+    cluster.keep_in_flight(500);
+    cluster.expect_finding("Overloaded", "n3 waits: socket", &[]);
 }
 
 #[test]
 #[ignore = "second tier"]
 fn a_diverged_replica() {
-    let patient = Patient::of_threads();
-    patient.infect(&[3], Flaw::Miscounts);
-    patient.suffers_from("ReplicaDiverged", "n3", &[]);
+    let cluster = MonitoredCluster::of_threads();
+    cluster.inject(&[3], Fault::Miscounts);
+    cluster.expect_finding("ReplicaDiverged", "n3", &[]);
 }
 
 #[test]
 #[ignore = "second tier"]
 fn a_service_that_panics() {
-    let patient = Patient::of_threads();
-    patient.infect(&[3], Flaw::Panics);
-    patient.suffers_from("ServiceHalted", "n3", &[]);
-    patient.infect(&[1, 2], Flaw::Panics);
-    patient.suffers_from("NotServing", "cluster skip", &[]);
+    let cluster = MonitoredCluster::of_threads();
+    cluster.inject(&[3], Fault::Panics);
+    cluster.expect_finding("ServiceHalted", "n3", &[]);
+    cluster.inject(&[1, 2], Fault::Panics);
+    cluster.expect_finding("NotServing", "cluster skip", &[]);
 }
 
 #[test]
 #[ignore = "second tier"]
 fn a_service_that_hangs_on_all_nodes() {
-    let patient = Patient::of_threads();
-    let hang = patient.hang();
-    patient.suffers_from("NotServing", "has executed nothing for", &[]);
+    let cluster = MonitoredCluster::of_threads();
+    let hang = cluster.hang();
+    cluster.expect_finding("NotServing", "has executed nothing for", &[]);
     drop(hang);
-    patient.is_healthy();
+    cluster.wait_until_healthy();
 }
 
 #[test]
