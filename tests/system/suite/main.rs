@@ -2,11 +2,12 @@
 
 mod aging;
 mod backup;
+mod bootstrap;
 mod chaos;
 mod cluster;
 mod commands;
 mod demo;
-mod disputes;
+mod divergence;
 mod doctor;
 mod documents;
 mod durable;
@@ -20,16 +21,15 @@ mod members;
 mod metrics;
 mod mutated_files;
 mod networks;
-mod operating;
+mod new_project;
+mod operator_tools;
 mod pauses;
 mod platforms;
-mod program;
 mod quota;
 #[cfg(target_os = "linux")]
 mod redis;
 mod replacement;
-mod restarts;
-mod rolling;
+mod rolling_restarts;
 mod samples;
 mod scale;
 #[cfg(target_os = "linux")]

@@ -2,44 +2,44 @@
 //! operation.
 //!
 //! The list names the test for each schedule in brackets of protocol.md, and for further failures.
-//! Tests outside this folder are named with their file. The scenarios in `random` draw their
-//! parameters from seeds.
+//! A name starts with the test's file, so it works as a filter for `cargo test -p scenarios`. The
+//! scenarios in `random` draw their parameters from seeds.
 //!
 //! - §1, 3.3, a rid is used again, with another body or with the same one:
-//!   `clients::a_reused_rid_names_a_new_request`
+//!   `retransmissions::a_reused_rid_names_a_new_request`
 //! - §3.2, a read answered again by another replica fills the gaps of the first reply:
-//!   `clients::fragments_of_two_replies_are_not_mixed`
+//!   `retransmissions::fragments_of_two_replies_are_not_mixed`
 //! - §3.2, a second ACK aborts the C client:
-//!   `only_the_leader_sends_an_ack_for_a_sessionless_multi_packet_request` in `normal_path.rs`
-//! - §3.3, 7 overtakes 6: `clients::a_later_operation_may_overtake_an_earlier_one`
+//!   `normal_operation::only_the_leader_sends_an_ack_for_a_sessionless_multi_packet_request`
+//! - §3.3, 7 overtakes 6: `retransmissions::a_later_operation_may_overtake_an_earlier_one`
 //! - §3.3, a timed-out SET 1 is executed after SET 2:
-//!   `clients::an_abandoned_write_is_fenced_by_the_next_one`,
-//!   `clients::a_given_up_write_is_fenced_by_one_that_the_leader_fetches`,
-//!   `clients::a_write_is_fenced_by_a_later_copy_of_a_waiting_one`
+//!   `retransmissions::an_abandoned_write_is_fenced_by_the_next_one`,
+//!   `retransmissions::a_given_up_write_is_fenced_by_one_that_the_leader_fetches`,
+//!   `retransmissions::a_write_is_fenced_by_a_later_copy_of_a_waiting_one`
 //! - §3.3, an expired client retransmits an increment:
-//!   `clients::a_retransmission_in_an_expired_session_is_not_executed`
+//!   `retransmissions::a_retransmission_in_an_expired_session_is_not_executed`
 //! - §3.3, a new leader whose clock is one hour ahead expires all sessions:
-//!   `clients::an_hour_without_a_leader_expires_no_session`,
-//!   `a_new_leader_whose_clock_is_one_hour_ahead_expires_no_session` in `clocks.rs`
+//!   `retransmissions::an_hour_without_a_leader_expires_no_session`,
+//!   `clocks::a_new_leader_whose_clock_is_one_hour_ahead_expires_no_session`
 //! - §3.3, a lease that was idle lasts longer after the leader's death:
-//!   `timers_and_messages::a_lease_keeps_its_end_when_the_leader_dies_after_an_idle_time`
-//! - §3.3, a client of another service or version connects, or a refusal is delayed:
-//!   `client_hellos`
-//! - §3.5, the keys are replaced while a client keeps its old one: `seals`
+//!   `timers_and_events::a_lease_keeps_its_end_when_the_leader_dies_after_an_idle_time`
+//! - §3.3, a client of another service or version connects, or a refusal is delayed: `handshakes`
+//! - §3.5, the keys are replaced while a client keeps its old one: `encryption`
 //! - §3.6, the leader's clock is one hour ahead:
-//!   `timers_and_messages::the_time_of_day_is_that_of_most_clocks`
-//! - §3.3, 3.6, 3.7, an idle cluster restarts, all clocks jump, or the end of the log is lost: `time`
+//!   `timers_and_events::the_time_of_day_is_that_of_most_clocks`
+//! - §3.3, 3.6, 3.7, an idle cluster restarts, all clocks jump, or the end of the log is lost:
+//!   `log_time`
 //! - §3.8, one operation of a bundle times out, is cancelled, panics or has a huge reply; the shared
 //!   reply is lost; the leader dies: `bundles`
 //! - §5.4, the last Append, notice or acknowledgement of an idle system is lost:
 //!   `messages::the_last_message_of_an_idle_group_is_retransmitted_if_it_is_lost`
-//! - §5.3, 7.1, 7.2, 7.4, nodes are far away, links are narrow, or disks are slow: `windows`
+//! - §5.3, 7.1, 7.2, 7.4, nodes are far away, links are narrow, or disks are slow: `flow_control`
 //! - §5.6, a replier waits for the commit index:
 //!   `messages::a_reply_does_not_wait_for_a_heartbeat`
 //! - §5.5, a report per reply doubles the datagrams of a busy group:
 //!   `messages::followers_report_applied_entries_with_their_acknowledgements`
 //! - §5.7, 7.8, the replier crashes between commit and reply:
-//!   `clients::the_leader_answers_again_after_the_replier_crashed`
+//!   `retransmissions::the_leader_answers_again_after_the_replier_crashed`
 //! - §5.8, a deposed leader names a log position for reads, and another leader's entry comes there:
 //!   `reads::no_read_uses_a_log_position_from_a_deposed_leader`
 //! - §5.8, a restarted node uses the reply to a question that it asked before:
@@ -55,26 +55,26 @@
 //! - §6.7, the aggregator counts a learner: `aggregator::the_aggregator_does_not_count_learners`
 //! - §6.7, the aggregator announces an index of an earlier term:
 //!   `aggregator::the_aggregator_announces_no_index_of_an_earlier_term`
-//! - §6.12, messages are malformed, corrupted or forged: `strangers`
+//! - §6.12, messages are malformed, corrupted or forged: `spoofing`
 //! - §7.1, no follower receives a body:
 //!   `bodies::followers_fetch_a_body_that_only_the_leader_received`
 //! - §7.1, lost bodies use up all fetches in flight:
-//!   `lost_bodies_do_not_block_the_fetching_of_others` in `findings.rs`
+//!   `regressions::lost_bodies_do_not_block_the_fetching_of_others`
 //! - §7.1, bodies expire on followers while their requests still wait at the leader:
 //!   `bodies::the_leader_orders_no_request_whose_body_followers_have_dropped`
 //! - §7.1, a leader does not receive client multicast:
-//!   `leaders::a_leader_deaf_to_client_multicast_transfers_leadership`
+//!   `failover::a_leader_deaf_to_client_multicast_transfers_leadership`
 //! - §7.1, a follower that is behind sends ForwardIds messages for requests ordered long ago:
 //!   `bodies::a_follower_that_is_behind_sends_no_forward_ids_for_old_requests`
 //! - §7.1, a follower was paused while its requests were ordered:
-//!   `overload::a_resumed_follower_sends_no_forward_ids_for_old_requests`
+//!   `pauses::a_resumed_follower_sends_no_forward_ids_for_old_requests`
 //! - §7.3, an overloaded machine elects leaders in place of living ones:
-//!   `overload::an_overloaded_machine_causes_few_elections`,
-//!   `overload::a_leader_stays_in_office_while_its_followers_do_not_run`
+//!   `pauses::an_overloaded_machine_causes_few_elections`,
+//!   `pauses::a_leader_stays_in_office_while_its_followers_do_not_run`
 //! - §7.3, requests wait when the leader dies:
-//!   `leaders::a_new_leader_orders_requests_that_the_old_one_never_received`
+//!   `failover::a_new_leader_orders_requests_that_the_old_one_never_received`
 //! - §7.3, requests are executed twice after a change of the leader:
-//!   `leaders::requests_survive_a_change_of_leader_and_take_effect_once`
+//!   `failover::requests_survive_a_change_of_leader_and_take_effect_once`
 //! - §7.3, the body of a truncated entry is gone on all nodes:
 //!   `bodies::the_request_of_a_replaced_entry_is_ordered_again`
 //! - §7.3, one leader after the other dies:
@@ -93,134 +93,99 @@
 //! - §7.3, no node is told of the leader's end:
 //!   `elections::a_dead_leader_is_replaced_after_silence_alone`
 //! - §7.1, 7.3, 7.7, 7.15, the leader falls silent under load, or overload makes it seem so:
-//!   `silence`
+//!   `failure_detection`
 //! - §7.4, 7.6, a new node catches up from the log and becomes a voter:
-//!   `members::a_learner_catches_up_from_the_log_and_becomes_a_voter`
+//!   `reconfiguration::a_learner_catches_up_from_the_log_and_becomes_a_voter`
 //! - §7.4, 7.6, the log that a new node reads names only nodes that are gone:
-//!   `changes::a_new_node_gets_the_bodies_although_their_nodes_are_gone`
+//!   `interrupted_changes::a_new_node_gets_the_bodies_although_their_nodes_are_gone`
 //! - §7.5, a node votes twice in one term:
-//!   `leaders::a_restarted_in_memory_node_does_not_vote_again`, `a_vote_survives_a_crash` in
-//!   `durability.rs`
+//!   `failover::a_restarted_in_memory_node_does_not_vote_again`,
+//!   `durability::a_vote_survives_a_crash`
 //! - §7.5, a node acknowledges, forgets, and elects a node that has missed the entry:
-//!   `leaders::a_follower_that_forgot_its_acknowledgements_elects_no_leader`
+//!   `failover::a_follower_that_forgot_its_acknowledgements_elects_no_leader`
 //! - §7.5, the file that marks a used identity was on a disk that is gone:
-//!   `a_restarted_in_memory_node_is_refused_and_says_why` in `normal_path.rs`,
-//!   `a_replaced_disk_is_refused` in `durability.rs`
+//!   `normal_operation::a_restarted_in_memory_node_is_refused_and_says_why`,
+//!   `durability::a_replaced_disk_is_refused`
 //! - §5.6, 7.5, 8, a process that has forgotten its promises commits early, counts through the
-//!   aggregator, or is refused by members that have moved: `forgetful`
+//!   aggregator, or is refused by members that have moved: `amnesia`
 //! - §7.5, the data of a node is replaced by an old copy: `stale_stores`
 //! - §7.5, a node rejoins, and meets the data or the log entries of its predecessor: `rejoins`
 //! - §7.5, two processes have the same node id:
-//!   `security::a_second_process_with_a_known_node_id_is_refused`
+//!   `spoofing::a_second_process_with_a_known_node_id_is_refused`
 //! - §7.5, a node without its old state rejoins:
-//!   `members::a_restarted_in_memory_node_joins_as_its_next_incarnation`,
-//!   `members::a_leader_that_lost_its_state_can_rejoin_and_lead`
-//! - §7.5, a majority has lost its state: `members::a_majority_that_lost_its_state_decides_nothing`
-//! - §7.6, a learner counts: `members::learners_neither_vote_nor_lead`
+//!   `reconfiguration::a_restarted_in_memory_node_joins_as_its_next_incarnation`,
+//!   `reconfiguration::a_leader_that_lost_its_state_can_rejoin_and_lead`
+//! - §7.5, a majority has lost its state:
+//!   `reconfiguration::a_majority_that_lost_its_state_decides_nothing`
+//! - §7.6, a learner counts: `reconfiguration::learners_neither_vote_nor_lead`
 //! - §7.6, a removed node disturbs the group, whether it knows of its removal or not:
-//!   `members::a_removed_follower_is_told_and_stops`,
-//!   `members::a_node_removed_while_cut_off_causes_no_election`
+//!   `reconfiguration::a_removed_follower_is_told_and_stops`,
+//!   `reconfiguration::a_node_removed_while_cut_off_causes_no_election`
 //! - §7.6, a removed voter refuses its vote to the nodes that are left:
-//!   `members::a_leader_that_forgot_a_removal_can_complete_it`
+//!   `reconfiguration::a_leader_that_forgot_a_removal_can_complete_it`
 //! - §7.6, an operator stops the next node in the middle of a replacement:
-//!   `members::a_group_is_not_ready_before_a_replaced_node_has_its_vote`,
-//!   `members::a_node_that_waits_for_its_vote_is_not_ready`
-//! - §7.6, the leader is removed: `members::a_leader_transfers_leadership_before_it_is_removed`
-//! - §7.6, a dead node is replaced: `members::a_dead_node_can_be_replaced`
-//! - §7.6, all nodes are replaced under load: `members::all_nodes_can_be_replaced_under_load`
+//!   `reconfiguration::a_group_is_not_ready_before_a_replaced_node_has_its_vote`,
+//!   `reconfiguration::a_node_that_waits_for_its_vote_is_not_ready`
+//! - §7.6, the leader is removed:
+//!   `reconfiguration::a_leader_transfers_leadership_before_it_is_removed`
+//! - §7.6, a dead node is replaced: `reconfiguration::a_dead_node_can_be_replaced`
+//! - §7.6, all nodes are replaced under load:
+//!   `reconfiguration::all_nodes_can_be_replaced_under_load`
 //! - §7.6, a group grows from one node to five and shrinks again:
-//!   `members::a_group_grows_to_five_nodes_and_shrinks_to_one`
+//!   `reconfiguration::a_group_grows_to_five_nodes_and_shrinks_to_one`
 //! - §7.6, a change would remove the last voter or the quorum, names an unknown node or a used
 //!   address, or comes during another change:
-//!   `members::impossible_changes_are_refused_with_a_reason`,
-//!   `members::a_removal_that_would_leave_no_majority_is_refused`
+//!   `reconfiguration::impossible_changes_are_refused_with_a_reason`,
+//!   `reconfiguration::a_removal_that_would_leave_no_majority_is_refused`
 //! - §7.6, the leader dies at any step of a change:
-//!   `changes::a_membership_change_survives_a_crash_of_the_leader_at_any_step`,
-//!   `changes::a_new_leader_completes_or_discards_a_membership_change`
+//!   `interrupted_changes::a_membership_change_survives_a_crash_of_the_leader_at_any_step`,
+//!   `interrupted_changes::a_new_leader_completes_or_discards_a_membership_change`
 //! - §7.6, a voter that is leaving is elected:
-//!   `changes::a_leaving_node_that_is_elected_transfers_leadership`
+//!   `interrupted_changes::a_leaving_node_that_is_elected_transfers_leadership`
 //! - §7.6, the entry of a change is replaced by another leader's:
-//!   `changes::an_uncommitted_membership_change_is_rolled_back`
+//!   `interrupted_changes::an_uncommitted_membership_change_is_rolled_back`
 //! - §7.6, a node restarts with an uncommitted change in its log:
-//!   `changes::a_restarted_node_uses_the_latest_membership_in_its_log`
+//!   `interrupted_changes::a_restarted_node_uses_the_latest_membership_in_its_log`
 //! - §7.6, a node was removed while it was away, and knows no current member:
-//!   `changes::a_removed_node_is_told_by_a_member_it_does_not_know`
+//!   `interrupted_changes::a_removed_node_is_told_by_a_member_it_does_not_know`
 //! - §7.6, all other nodes were replaced while a node was away, or one by its next incarnation:
-//!   `changes::a_node_finds_its_group_although_all_others_were_replaced`,
-//!   `changes::a_node_accepts_the_next_incarnation_of_a_peer`
+//!   `interrupted_changes::a_node_finds_its_group_although_all_others_were_replaced`,
+//!   `interrupted_changes::a_node_accepts_the_next_incarnation_of_a_peer`
 //! - §7.6, 7.10, all nodes that the clients know are replaced under load:
-//!   `following::clients_follow_a_group_whose_nodes_are_all_replaced`
+//!   `discovery::clients_follow_a_group_whose_nodes_are_all_replaced`
 //! - §7.6, 7.10, nodes were replaced while a client was idle, and the only one that it still knows
-//!   does not lead: `following::an_idle_client_finds_the_group_through_one_known_node`
+//!   does not lead: `discovery::an_idle_client_finds_the_group_through_one_known_node`
 //! - §7.6, 7.10, a node names a newer epoch and dies before it can name the members:
-//!   `following::a_client_asks_another_node_for_the_members_if_the_first_one_dies`
+//!   `discovery::a_client_asks_another_node_for_the_members_if_the_first_one_dies`
 //! - §7.4, 7.6, a node starts from a snapshot and has not executed the membership entries:
-//!   `following::a_node_started_from_a_snapshot_names_the_current_epoch`
+//!   `discovery::a_node_started_from_a_snapshot_names_the_current_epoch`
 //! - §7.7, a leader reaches one node of a connected majority, or one link is cut:
-//!   `leaders::a_connected_majority_replaces_a_leader_that_reaches_one_of_its_nodes`,
-//!   `leaders::a_cut_link_causes_one_election_at_most`
+//!   `failover::a_connected_majority_replaces_a_leader_that_reaches_one_of_its_nodes`,
+//!   `failover::a_cut_link_causes_one_election_at_most`
 //! - §7.7, a leader that hangs would transfer leadership to a learner:
-//!   `changes::a_leader_whose_disk_hangs_transfers_leadership_to_a_voter`
+//!   `interrupted_changes::a_leader_whose_disk_hangs_transfers_leadership_to_a_voter`
 //! - §7.7, a deposed leader continues after a pause:
-//!   `leaders::a_deposed_leader_serves_no_stale_read_after_a_pause`
+//!   `failover::a_deposed_leader_serves_no_stale_read_after_a_pause`
 //! - §7.7, heartbeats without acknowledgements prevent the election of a leader with a quorum:
-//!   `leaders::a_leader_that_receives_no_acknowledgements_is_replaced`
-//! - §7.10, `recover` arrives late, or while the group has a leader: `recoveries`
+//!   `failover::a_leader_that_receives_no_acknowledgements_is_replaced`
+//! - §7.10, `recover` arrives late, or while the group has a leader: `disaster_recovery`
 //! - §7.13, a bug of the service damages the state of one replica, or of all: `divergence`
 //! - §7.13, nodes restart with a program that executes the log differently: `replay`
 //! - §8, the aggregator dies, restarts, runs twice, returns from an earlier term, or is cut off:
 //!   `aggregator`
-//! - §9, an overload or an outage goes unreported: `symptoms`
+//! - §9, an overload or an outage goes unreported: `overload`
 //! - §9, clients give up, pause, or meet their own bursts and copies: `congestion`
 //! - §9, the operations of a client time out together: `random::failovers::leader_falls_silent`
 //! - §9, the registration or the farewell of a dead worker is late: `routers`
 
-mod aggregator;
-mod bodies;
-mod bundles;
-mod callers;
-mod changes;
-mod client_hellos;
-mod client_keys;
-mod clients;
-mod clusters;
-mod congestion;
-mod desk;
-mod disks;
-mod divergence;
-mod elections;
-mod following;
-mod forgers;
-mod forgetful;
-mod leaders;
-mod leases;
-mod lone_writes;
-mod long_messages;
-mod members;
-mod messages;
-mod moves;
-mod multicast;
+pub(crate) mod clients;
+mod execution;
+mod leadership;
+mod membership;
+mod network;
 mod operator;
-mod overload;
-mod paths;
-pub(crate) mod plain;
-mod quota;
-mod reads;
-mod recordings;
-mod recoveries;
-mod rejoins;
-mod repairs;
-mod replay;
-mod routers;
-mod seals;
-mod silence;
-mod stale_stores;
-mod starts;
-mod strangers;
-mod symptoms;
-mod tables;
+mod replication;
+mod security;
+mod storage;
 mod time;
-mod timers_and_messages;
-mod watchers;
-mod windows;
-mod workers;
+mod upgrades;

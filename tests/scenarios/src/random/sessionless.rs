@@ -13,7 +13,7 @@ use rand::Rng;
 use super::load::PROMPT;
 use super::site::{Site, TICK};
 use crate::common::{MS, SECOND};
-use crate::protocol::plain::{packets, port};
+use crate::protocol::clients::sessionless::{packets, port};
 use lab::Scenario;
 use simulator::registers::Request::{Add, Get};
 use simulator::registers::decode_reply;

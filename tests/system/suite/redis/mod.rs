@@ -8,6 +8,6 @@ mod faults;
 mod harness;
 mod isolation;
 mod limits;
-mod moving;
+mod migration;
 mod sentinel;
 mod server;

@@ -7,8 +7,10 @@ use prerequisites::sample;
 use simulator::registers::Request::Add;
 use simulator::world::DiskConfig;
 
-use super::operator::{admit, carries_joint, group, lead, outstanding, remove, removed, settle, start_if_down, voters};
 use crate::common::{MS, SECOND};
+use crate::protocol::operator::{
+    admit, carries_joint, group, lead, outstanding, remove, removed, settle, start_if_down, voters,
+};
 
 /// §7.6: the leader crashes between any two of its outputs while a node joins or leaves. The next
 /// leader must complete the change or roll it back. The operator repeats the command until it is
@@ -194,7 +196,7 @@ fn a_node_that_has_moved_before_it_knew_its_cluster_finds_its_group() {
         s.lose("append").to(absent);
         s.until_another_leads(absent);
         s.move_host(absent);
-        s.until("the log states the new address", super::moves::states_addresses);
+        s.until("the log states the new address", super::address_changes::states_addresses);
         s.isolate(absent, &[]);
         if moves_on {
             s.move_host(absent);

@@ -12,8 +12,8 @@ use simulator::Party;
 use simulator::registers::Request::{Add, Set};
 use simulator::world::{DiskConfig, aggregator_address, peer_address};
 
-use super::operator::{admit, lead, settle};
 use crate::common::{MS, US, begin_pair, call_pair, read_pairs_at_once};
+use crate::protocol::operator::{admit, lead, settle};
 
 /// A group with one aggregator, and an address for a second one. In a group of three, followers
 /// commit early, so only larger groups depend on the aggregator's commit index.

@@ -11,8 +11,8 @@ use simulator::Registers;
 use simulator::registers::Request::{self, Add, Get};
 use simulator::world::{gateway_address, request_address};
 
-use super::routers;
 use crate::common::{MS, SECOND};
+use crate::protocol::network::routers;
 
 const SOON: Duration = Duration::from_millis(1);
 

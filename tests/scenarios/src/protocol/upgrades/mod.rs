@@ -3,8 +3,8 @@
 //! The nodes get a new program one by one. Its service answers some requests differently. The group
 //! must switch to the new behaviour at one log entry, when every member supports it.
 
+mod activation;
 mod harness;
-mod operating;
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};

@@ -11,7 +11,7 @@ use simulator::registers::Request::Add;
 use simulator::world::peer_address;
 use simulator::{Flight, Party};
 
-use super::moves::states_addresses;
+use super::address_changes::states_addresses;
 use crate::common::{MS, begin_pair, call_pair, read_pairs_at_once};
 
 /// §5.6 [a process without the state of its predecessor receives late Appends of a deposed leader]

@@ -12,7 +12,7 @@ use simulator::registers::Request::{Add, Get};
 use simulator::registers::decode_reply;
 use simulator::world::request_address;
 
-use super::callers::{Seen, Visitors};
+use super::proxies::{Seen, Visitors};
 use crate::common::{MS, US};
 
 const ALL: u8 = ClientKey::WRITE | ClientKey::OPERATE;

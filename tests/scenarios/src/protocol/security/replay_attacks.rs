@@ -13,8 +13,8 @@ use simulator::Party;
 use simulator::registers::Request::{Add, Get};
 use simulator::world::{client_address, request_address};
 
-use super::routers;
 use crate::common::MS;
+use crate::protocol::network::routers;
 
 const CLIENT: Party = Party::Client(0);
 

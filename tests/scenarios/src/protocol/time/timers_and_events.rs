@@ -11,7 +11,7 @@ use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use simulator::{NetworkConfig, Party};
 
-use super::desk::{DeskReply, Note, Office, Request, call, desk, last_index, notes, office, submit};
+use super::service::{DeskReply, Note, Office, Request, call, desk, last_index, notes, office, submit};
 use crate::common::{MS, SECOND};
 
 #[test]

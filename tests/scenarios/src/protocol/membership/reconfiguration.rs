@@ -14,8 +14,8 @@ use simulator::registers::Request::Add;
 use simulator::world::{DiskConfig, addresses};
 use simulator::{Party, World};
 
-use super::operator::{Load, admit, group, lead, outstanding, remove, settle, settle_except, voters};
 use crate::common::{MS, SECOND, US};
+use crate::protocol::operator::{Load, admit, group, lead, outstanding, remove, settle, settle_except, voters};
 
 /// §7.4, §7.6: a new node catches up from the log, from the first entry on, while the group works.
 /// Then it becomes a voter.

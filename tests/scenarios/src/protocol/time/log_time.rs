@@ -8,7 +8,7 @@ use hovercraft_core::service::encode;
 use r2p2::client::Kind;
 use simulator::Party;
 
-use super::desk::{DeskReply, Office, Request, call, desk, last_index, office, submit};
+use super::service::{DeskReply, Office, Request, call, desk, last_index, office, submit};
 use crate::common::{MS, SECOND};
 
 const YEAR_S: i64 = 365 * 24 * 3600;

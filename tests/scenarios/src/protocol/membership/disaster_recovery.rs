@@ -9,8 +9,8 @@ use simulator::swarm::operators::late_commands::LateCommands;
 use simulator::swarm::terminal::{Purpose, Terminal};
 use simulator::world::{Launch, request_address};
 
-use super::operator::group;
 use crate::common::{MS, SECOND};
+use crate::protocol::operator::group;
 
 /// Returns three durable voters, a spare host, and an operator.
 fn cluster() -> Scenario {

@@ -9,14 +9,14 @@ use r2p2::wire::Policy;
 use crate::common::MS;
 
 /// One worker behind a router, and a client without a session.
-pub(super) fn one_worker() -> Setup {
+pub(crate) fn one_worker() -> Setup {
     Scenario::cluster(1).with(|config| {
         (config.node.mode, config.router) = (Mode::Unreplicated, Some(RouterConfig::default()));
         (config.plain_clients, config.client.policy) = (1, Some(Policy::LoadBalanced));
     })
 }
 
-pub(super) fn await_worker(s: &mut Scenario) {
+pub(crate) fn await_worker(s: &mut Scenario) {
     s.until("the worker has registered", |world| world.router().is_some_and(|router| router.workers().count() == 1));
 }
 

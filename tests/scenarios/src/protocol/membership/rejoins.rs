@@ -11,8 +11,8 @@ use simulator::registers::Request::Add;
 use simulator::world::{Launch, addresses, client_address, request_address};
 use simulator::{Flight, Party};
 
-use super::operator::{admit, remove, settle};
 use crate::common::MS;
+use crate::protocol::operator::{admit, remove, settle};
 
 /// Returns a durable cluster in which register 1 has the value 1, and one of its followers.
 fn cluster_and_follower() -> (Scenario, u16) {

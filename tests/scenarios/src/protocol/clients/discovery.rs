@@ -9,8 +9,8 @@ use simulator::World;
 use simulator::flight::Party;
 use simulator::registers::Request::{Add, Get};
 
-use super::operator::{Load, admit, group, lead, remove, settle};
 use crate::common::{MS, SECOND};
+use crate::protocol::operator::{Load, admit, group, lead, remove, settle};
 
 /// A cluster with two clients that know only the first three nodes. They send requests in the way
 /// that the mode requires.

@@ -1,0 +1,10 @@
+//! Clusters that form, and nodes that join, leave, move or return.
+
+mod address_changes;
+mod amnesia;
+mod bootstrap;
+mod cluster_identity;
+mod disaster_recovery;
+mod interrupted_changes;
+mod reconfiguration;
+mod rejoins;

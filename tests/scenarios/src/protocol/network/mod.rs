@@ -1,0 +1,9 @@
+//! Networks with limits, overload, and the processes between clients and nodes.
+
+mod capacity;
+mod congestion;
+mod gateway;
+mod multicast;
+mod nat_and_mtu;
+mod overload;
+pub(crate) mod routers;

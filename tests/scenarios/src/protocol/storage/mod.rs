@@ -1,0 +1,10 @@
+//! Crashes, snapshots, and disks that are slow, full, damaged or stale.
+
+mod disks;
+mod durability;
+mod quota;
+mod repairs;
+mod restarts;
+mod snapshots;
+mod stale_stores;
+mod tables;

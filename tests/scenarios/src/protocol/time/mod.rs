@@ -1,0 +1,6 @@
+//! Clocks, log time, timers and events.
+
+mod clocks;
+mod log_time;
+mod service;
+mod timers_and_events;
