@@ -1,0 +1,431 @@
+//! Nodes whose data was replaced by an old copy (protocol.md §7.5).
+
+use std::time::Duration;
+
+use hovercraft_core::node::StopReason;
+use hovercraft_core::storage::starts::STARTS_MAX;
+use lab::Scenario;
+use lab::scenario::Rule;
+use prerequisites::sample;
+use simulator::registers::Request::{Add, Get};
+
+use crate::common::{MS, SECOND};
+
+fn cluster() -> Scenario {
+    Scenario::cluster(3).durable().registers()
+}
+
+fn is_outdated(s: &Scenario, id: u16) -> bool {
+    s.node(id).is_some_and(|node| node.stale_store().is_some())
+        || matches!(s.host(id).stopped(), Some(StopReason::StaleStore { .. }))
+}
+
+/// A stale store under a running cluster: the node joins as a new member and receives everything.
+#[test]
+fn a_node_with_a_stale_store_joins_as_a_new_member() {
+    let mut s = cluster();
+    let [_, other, _] = s.cast();
+    assert_eq!(s.add(1, 1), 1);
+    s.converge();
+    s.node_mut(other).kill();
+    let copy = s.host(other).volume().copy();
+    s.node_mut(other).start();
+    // The copy lacks this one write.
+    assert_eq!(s.add(1, 1), 2);
+    s.converge();
+    s.node_mut(other).kill();
+    s.disk_mut(other).put_back(copy);
+    s.node_mut(other).start();
+    s.until("the node stops", |world| matches!(world.host(other).stopped(), Some(StopReason::StaleStore { .. })));
+    s.node_mut(other).start();
+    s.until("the node is admitted", |world| world.node(other).is_some());
+    assert_eq!(s.node(other).unwrap().me().incarnation().0, 2);
+    s.until("it votes again", |world| {
+        world.nodes().members_settled() && world.nodes().members().is_some_and(|all| all.voters().count() == 3)
+    });
+    s.converge();
+    assert_eq!(s.get(1), 2);
+}
+
+/// How the data of a node is copied in [`lose_a_write_after_a_start`].
+#[derive(Clone, Copy, Debug)]
+struct Copying {
+    nodes: u16,
+    of_leader: bool,
+    while_running: bool,
+}
+
+const OF_STOPPED_FOLLOWER: Copying = Copying { nodes: 3, of_leader: false, while_running: false };
+
+/// Copies the data of a node in an idle cluster, and restarts that node. A minority crashes as soon
+/// as it has accepted the new process, and the other nodes commit a write. Then all nodes stop, and
+/// the copy is put back. Returns the node with the copy, and the minority.
+fn lose_a_write_after_a_start(copying: Copying) -> (Scenario, u16, Vec<u16>) {
+    let mut s = Scenario::cluster(copying.nodes).durable().registers();
+    let leader = s.elect();
+    assert_eq!(s.add(1, 1), 1);
+    s.run_for(300 * MS);
+    let mut followers = (1..=copying.nodes).filter(|id| *id != leader);
+    let forgets = if copying.of_leader { leader } else { followers.next().unwrap() };
+    let absent: Vec<u16> = followers.take(usize::from(copying.nodes / 2)).collect();
+    let running = s.host(forgets).volume().copy();
+    s.node_mut(forgets).kill();
+    let copy = if copying.while_running { running } else { s.host(forgets).volume().copy() };
+    let peer_hello_acks: Vec<Rule> = absent.iter().map(|id| s.watch("peer_hello_ack").from(*id).to(forgets)).collect();
+    s.node_mut(forgets).start();
+    s.until("the minority accepts the process", |_| {
+        peer_hello_acks.iter().all(|peer_hello_ack| peer_hello_ack.hits() > 0)
+    });
+    absent.iter().for_each(|id| s.node_mut(*id).kill());
+    assert_eq!(s.add(1, 1), 2);
+    s.running().into_iter().for_each(|id| s.node_mut(id).kill());
+    s.disk_mut(forgets).put_back(copy);
+    (s, forgets, absent)
+}
+
+/// Starts the node with the stale store and the nodes that lack the write. They are a majority, and
+/// must wait for the others.
+#[track_caller]
+fn the_write_survives(s: &mut Scenario, forgets: u16, absent: &[u16]) {
+    absent.iter().chain([&forgets]).for_each(|id| s.node_mut(*id).start());
+    s.run_for(500 * MS);
+    assert_eq!(s.leader(), None, "nodes without the write must not lead");
+    s.network_mut().heal();
+    s.until("the stale store is noticed", |world| world.node(forgets).is_some_and(|node| node.stale_store().is_some()));
+    (1..=s.hosts()).filter(|id| *id != forgets && !absent.contains(id)).for_each(|id| s.node_mut(id).start());
+    assert_eq!(s.get(1), 2);
+    s.until("the stale store is given up", |world| {
+        matches!(world.host(forgets).stopped(), Some(StopReason::StaleStore { .. }))
+    });
+}
+
+/// §7.5 [the cluster is idle between the copy and the next start]
+#[test]
+fn a_stale_store_that_lacks_only_a_start_is_noticed() {
+    for nodes in sample([3, 5], 1) {
+        for (of_leader, while_running) in [(false, false), (false, true), (true, false), (true, true)] {
+            let (mut s, forgets, absent) = lose_a_write_after_a_start(Copying { nodes, of_leader, while_running });
+            the_write_survives(&mut s, forgets, &absent);
+        }
+    }
+}
+
+/// §7.5 [the node with a stale store is started several times alone, and so has as many batches as
+/// it had lost]
+#[test]
+fn a_stale_store_is_noticed_after_several_starts() {
+    let (mut s, forgets, absent) = lose_a_write_after_a_start(OF_STOPPED_FOLLOWER);
+    for _ in 0..5 {
+        s.node_mut(forgets).start();
+        s.run_for(10 * MS);
+        s.node_mut(forgets).kill();
+    }
+    the_write_survives(&mut s, forgets, &absent);
+}
+
+/// §7.5 [the PeerHello of a stale store is lost, and its vote arrives]
+#[test]
+fn a_stale_store_is_not_heard_before_its_peer_hello() {
+    let (mut s, forgets, absent) = lose_a_write_after_a_start(OF_STOPPED_FOLLOWER);
+    s.lose("members_query").from(forgets);
+    the_write_survives(&mut s, forgets, &absent);
+}
+
+/// §7.5 [one query is lost, and a node with a stale store votes although its witness runs]
+#[test]
+fn a_stale_store_is_refused_before_it_votes_although_datagrams_are_lost() {
+    let (mut s, forgets, absent) = lose_a_write_after_a_start(OF_STOPPED_FOLLOWER);
+    // Any other message would make the node with a stale store introduce itself at once.
+    s.lose("vote|vote_reply|members|state_hash|probe|locate|peer_hello_ack");
+    s.lose("members_query").from(absent[0]);
+    s.node_mut(absent[0]).start();
+    let queries = s.lose("members_query").from(forgets);
+    s.node_mut(forgets).start();
+    // The stale store withholds its vote for 20 ticks of 1 ms.
+    s.run_for(10 * MS);
+    s.stop(&queries);
+    s.run_for(8 * MS);
+    assert!(queries.hits() > 0 && is_outdated(&s, forgets));
+}
+
+/// §7.5 [a follower restarts, and a leader that its log does not name yet ignores it for ever]
+#[test]
+fn a_restarted_follower_is_heard_by_a_leader_that_its_log_does_not_name() {
+    let mut s = Scenario::cluster(3).with(|config| (config.node.durable, config.spares) = (true, 1)).registers();
+    let [_, lags, _] = s.cast();
+    let appends = s.lose("append|bodies").to(lags);
+    s.repeat("the node is admitted", |world| world.cluster_mut().admit(4, true));
+    s.until("it votes", |world| {
+        world.nodes().members_settled() && world.nodes().members().is_some_and(|all| all.voters().count() == 4)
+    });
+    s.cluster_mut().request_transfer(Some(4)).unwrap();
+    s.until("it leads", |world| world.leader() == Some(4));
+    s.run_for(300 * MS);
+    s.node_mut(lags).kill();
+    // The follower learns the membership from the old members first.
+    let queries = s.lose("members_query").from(lags).to(4);
+    s.node_mut(lags).start();
+    s.run_for(50 * MS);
+    assert_eq!(s.node(lags).unwrap().membership().voters().count(), 3);
+    s.stop(&queries);
+    s.stop(&appends);
+    assert_eq!(s.add(1, 1), 1);
+    s.converge();
+}
+
+/// §3.7 [the lost majority has replaced a claim, and has granted the lock to another client]
+#[test]
+fn a_node_that_continues_alone_answers_no_uncommitted_entry() {
+    let mut s = cluster();
+    let [leader, first, second] = s.cast();
+    assert_eq!(s.add(1, 1), 1);
+    s.converge();
+    let appends = s.lose("append").from(leader);
+    s.client(0).begin(Add(1, 1));
+    s.until("the write is ordered", |_| appends.hits() > 0);
+    [first, second].into_iter().for_each(|id| s.node_mut(id).kill());
+    s.until("the leader steps down", |world| world.leader().is_none());
+    s.node_mut(leader).recover().unwrap();
+    let outcome = s.client(0).end_within(20 * SECOND, 1).remove(0).outcome;
+    assert!(!matches!(outcome, r2p2::client::Outcome::Ok(_)), "{outcome:?}");
+}
+
+/// §3.7 [a read sees an entry that the lost majority has replaced]
+#[test]
+fn a_node_that_continues_alone_answers_no_read_of_the_old_cluster() {
+    let mut s = Scenario::cluster(3).durable().with(|config| config.client.direct_reads = true).registers();
+    let [leader, first, second] = s.cast();
+    assert_eq!(s.add(1, 1), 1);
+    s.converge();
+    [first, second].into_iter().for_each(|id| s.node_mut(id).kill());
+    s.client(0).begin(Add(1, 1));
+    s.run_for(MS);
+    // The reads take turns among the nodes.
+    s.client(0).begin_many(6, Get(1));
+    s.until("the leader steps down", |world| world.leader().is_none());
+    assert!(s.counters(leader).direct_reads_received > 0);
+    s.node_mut(leader).recover().unwrap();
+    for ended in s.client(0).end_within(20 * SECOND, 7) {
+        assert!(!matches!(ended.outcome, r2p2::client::Outcome::Ok(_)), "{:?}", ended.outcome);
+    }
+}
+
+/// §3.7 [the new cluster orders a request of a session that only the lost entries know]
+#[test]
+fn a_node_that_continues_alone_orders_no_request_of_the_old_cluster() {
+    let mut s = cluster();
+    let [leader, first, second] = s.cast();
+    assert_eq!(s.add(1, 1), 1);
+    [first, second].into_iter().for_each(|id| s.node_mut(id).kill());
+    s.until("the leader steps down", |world| world.leader().is_none());
+    s.client(0).begin(Add(1, 1));
+    s.until("the write waits", |world| !world.node(leader).unwrap().unordered().is_empty());
+    s.node_mut(leader).recover().unwrap();
+    assert!(s.node(leader).unwrap().unordered().is_empty());
+}
+
+/// §3.7 [an entry names a lost node as its replier, and that node joins again]
+#[test]
+fn a_node_that_joins_a_survivor_answers_no_uncommitted_entry() {
+    let mut s = cluster();
+    let [leader, first, second] = s.cast();
+    assert_eq!(s.add(1, 1), 1);
+    s.converge();
+    let appends = s.lose("append").from(leader);
+    (0..3).for_each(|_| _ = s.client(0).begin(Add(1, 1)));
+    s.run_for(5 * MS);
+    assert!(appends.hits() > 0);
+    [first, second].into_iter().for_each(|id| s.node_mut(id).kill());
+    s.until("the leader steps down", |world| world.leader().is_none());
+    s.node_mut(leader).recover().unwrap();
+    s.network_mut().heal();
+    for id in [first, second] {
+        s.disk_mut(id).replace();
+        s.node_mut(id).start_with(simulator::world::Launch { join: true, ..Default::default() });
+        s.until("the node has joined", |world| world.node(id).is_some() && world.nodes().members_settled());
+    }
+    for ended in s.client(0).end_within(20 * SECOND, 3) {
+        assert!(!matches!(ended.outcome, r2p2::client::Outcome::Ok(_)), "{:?}", ended.outcome);
+    }
+}
+
+/// §7.5 [the copy is older than the leader's process, so the node never hears a leader]
+#[test]
+fn a_stale_store_hears_members_that_have_restarted_since() {
+    let mut s = cluster();
+    let [first, forgets, second] = s.cast();
+    assert_eq!(s.add(1, 1), 1);
+    let copy = s.host(forgets).volume().copy();
+    for id in [first, second] {
+        s.node_mut(id).kill();
+        s.node_mut(id).start();
+        s.run_for(200 * MS);
+    }
+    s.node_mut(forgets).kill();
+    assert_eq!(s.add(1, 1), 2);
+    s.disk_mut(forgets).put_back(copy);
+    s.node_mut(forgets).start();
+    s.until("the stale store is given up", |world| {
+        matches!(world.host(forgets).stopped(), Some(StopReason::StaleStore { .. }))
+    });
+}
+
+/// A node that was away for more starts of another node than the data keeps still accepts it.
+#[test]
+fn many_restarts_of_complete_data_are_no_stale_store() {
+    let mut s = cluster();
+    let [_, restarts, away] = s.cast();
+    assert_eq!(s.add(1, 1), 1);
+    s.node_mut(away).kill();
+    for n in 0..STARTS_MAX as u64 + 5 {
+        s.node_mut(restarts).kill();
+        s.node_mut(restarts).start();
+        // Some processes end before their start is stored, or before they are accepted.
+        s.run_for(Duration::from_micros(100 * (n % 8)));
+    }
+    s.node_mut(away).start();
+    assert_eq!(s.add(1, 1), 2);
+    s.run_for(200 * MS);
+    assert!((1..=3).all(|id| !is_outdated(&s, id)));
+    s.converge();
+}
+
+/// Nodes 1 and 2 have a write that node 3 lacks, and node 2 forgets it. Its vote would let node 3
+/// lead.
+#[test]
+fn a_node_with_a_stale_store_elects_no_leader() {
+    let mut s = cluster();
+    let [leader, forgets, absent] = s.cast();
+    assert_eq!(s.add(1, 1), 1);
+    s.converge();
+    let copy = s.host(forgets).volume().copy();
+    s.node_mut(absent).kill();
+    assert_eq!(s.add(1, 1), 2);
+    s.node_mut(forgets).kill();
+    s.disk_mut(forgets).put_back(copy);
+    s.node_mut(forgets).start();
+    s.run_for(5 * MS);
+    s.node_mut(leader).kill();
+    s.node_mut(absent).start();
+    s.run_for(2 * SECOND);
+    assert!(is_outdated(&s, forgets));
+    assert_eq!(s.leader(), None, "nodes without the write must not lead");
+    s.node_mut(leader).start();
+    assert_eq!(s.get(1), 2);
+}
+
+/// §7.5 [late votes elect the second process in the term of the first]: both have the same boot id.
+#[test]
+fn a_node_with_a_stale_store_inherits_no_votes() {
+    let mut s = cluster();
+    let copy = s.host(1).volume().copy();
+    s.lose("vote").not_from(1);
+    s.lose("refused");
+    let votes = s.hold("vote_reply").to(1);
+    s.until("a pre-vote for n1 is on its way", |_| votes.hits() > 0);
+    s.node_mut(1).kill();
+    s.disk_mut(1).put_back(copy);
+    s.node_mut(1).start();
+    let asked = s.lose("vote").from(1);
+    s.until("the second process asks for pre-votes", |_| asked.hits() > 0);
+    s.release(&votes);
+    s.run_for(MS);
+    assert_eq!(s.term(1), 0, "the second process must not become a candidate");
+}
+
+/// The members keep what they know about each other on disk, and followers know it about followers.
+#[test]
+fn a_stale_store_is_found_after_a_restart_of_all_nodes() {
+    let mut s = cluster();
+    let [leader, forgets, witness] = s.cast();
+    assert_eq!(s.add(1, 1), 1);
+    s.converge();
+    let copy = s.host(forgets).volume().copy();
+    // The witness learns how much the other follower has stored, but not the write itself.
+    let appends = s.lose("append|bodies").to(witness);
+    assert_eq!(s.add(1, 1), 2);
+    s.run_for(300 * MS);
+    for id in 1..=3 {
+        s.node_mut(id).kill();
+    }
+    s.stop(&appends);
+    s.disk_mut(forgets).put_back(copy);
+    s.node_mut(witness).start();
+    s.node_mut(forgets).start();
+    s.run_for(2 * SECOND);
+    assert!(is_outdated(&s, forgets) && s.leader().is_none());
+    s.node_mut(leader).start();
+    assert_eq!(s.get(1), 2);
+    s.until("the stale store is given up", |world| world.host(forgets).stopped().is_some());
+}
+
+/// With durability `os`, a power failure takes the end of every log. If no majority is beyond
+/// doubt, the operator lets the newest node continue alone.
+#[test]
+fn after_a_power_failure_an_operator_decides() {
+    let mut s = cluster();
+    let all = s.cast::<3>();
+    let mut copies = Vec::new();
+    for (id, n) in all.into_iter().zip(1..) {
+        assert_eq!(s.add(1, 1), n);
+        s.run_for(300 * MS);
+        copies.push((id, s.host(id).volume().copy()));
+    }
+    for (id, copy) in copies {
+        s.node_mut(id).kill();
+        s.disk_mut(id).put_back(copy);
+    }
+    for id in all {
+        s.node_mut(id).start();
+    }
+    s.run_for(5 * SECOND);
+    let [oldest, older, newest] = all;
+    assert_eq!([oldest, older, newest].map(|id| is_outdated(&s, id)), [true, true, false]);
+    assert_eq!(s.leader(), None);
+    s.node_mut(newest).recover().unwrap();
+    // The sessions end with the earlier timeline.
+    assert_eq!(s.client(0).call(Get(1)), r2p2::client::Outcome::Expired);
+    assert_eq!(s.get(1), 3);
+}
+
+/// Late messages of an earlier process are no evidence against the present one.
+#[test]
+fn late_messages_of_an_earlier_process_stop_no_node() {
+    let mut s = cluster();
+    let [leader, other, _] = s.cast();
+    assert_eq!(s.add(1, 1), 1);
+    let held = s.hold("append_ack|members_query|state_hash").from(other);
+    for n in 2..=5 {
+        assert_eq!(s.add(1, 1), n);
+    }
+    s.stop(&held);
+    s.node_mut(other).kill();
+    s.node_mut(other).start();
+    for n in 6..=9 {
+        assert_eq!(s.add(1, 1), n);
+    }
+    s.run_for(300 * MS);
+    s.release(&held);
+    s.run_for(300 * MS);
+    assert!(s.counters(leader).peer_messages_ignored_no_peer_hello > 0);
+    assert_eq!((s.host(other).stopped(), is_outdated(&s, other)), (None, false));
+    s.converge();
+}
+
+/// The member that knows of the later data may answer late.
+#[test]
+fn a_restarted_node_votes_when_all_members_have_confirmed_its_data() {
+    let mut s = cluster();
+    let [leader, other, third] = s.cast();
+    assert_eq!(s.add(1, 1), 1);
+    s.node_mut(leader).kill();
+    s.node_mut(other).kill();
+    let replies = s.lose("peer_hello_ack").to(other);
+    s.node_mut(other).start();
+    s.run_for(10 * MS);
+    let early = s.counters(other);
+    s.stop(&replies);
+    s.until("the others elect a leader", |world| world.leader().is_some());
+    assert!(early.votes_unconfirmed > 0, "n{third} has asked for a vote");
+    assert_eq!(s.get(1), 1);
+}
