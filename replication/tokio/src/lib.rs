@@ -28,7 +28,6 @@ use tokio::io::unix::AsyncFd;
 use tokio::sync::{Notify, Semaphore, SemaphorePermit, oneshot};
 use tokio::task::AbortHandle;
 
-use hovercraft_config::ClientOptions;
 /// Maximum size in bytes of the events that wait in a subscription. Further events are only counted
 /// as missed. The limit is large because one retransmitted message can release the client's whole
 /// inbox at once.

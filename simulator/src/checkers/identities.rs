@@ -49,8 +49,8 @@ impl Identities {
 
 #[cfg(test)]
 mod tests {
-    use hovercraft_admin::start::Identity;
     use hovercraft_core::config::StaleStore;
+    use hovercraft_core::storage::Identity;
     use hovercraft_core::{ClusterId, GroupId, NodeId};
 
     use super::super::samples::{M2, group};

@@ -5,7 +5,6 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use hovercraft_commands::processes::Process;
-use hovercraft_config::Durability;
 use r2p2::Instant;
 
 use super::guard::View;

@@ -11,10 +11,6 @@ use std::time::Duration;
 
 use history::linearizability::kv::{KeyOp, Op, Ret};
 use hovercraft_commands::checked::{Clients, Record};
-use hovercraft_config::ClientOptions;
-use hovercraft_config::ClusterConfig;
-use hovercraft_config::keys::create_cluster;
-use hovercraft_control::admin::Operator;
 use hovercraft_kv::checked::{self, Finding, Findings, KvHistory};
 use r2p2::Instant;
 

@@ -37,8 +37,6 @@ mod stopper;
 use std::thread;
 
 pub use hovercraft_admin::operator::InitError;
-use hovercraft_admin::operator::OperatorError;
-use hovercraft_admin::start::Startup;
 pub use hovercraft_core::consensus::Role;
 
 pub use driver::{Driver, Parts};

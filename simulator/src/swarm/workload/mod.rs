@@ -22,7 +22,6 @@ use super::service::plan::{Generator, Plan, SimulatedClient};
 use crate::World;
 use crate::checkers::Violation;
 use crate::probe::CallResult;
-use crate::probe::CallResult;
 use crate::streams::stream;
 
 /// Mean time after which a client cancels an operation, if it does.

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use hovercraft_config::ClusterConfig;
-use hovercraft_control::admin::{Operator, OperatorError};
+use hovercraft_control::admin::Operator;
 use hovercraft_core::NodeId;
 
 use crate::command::{load_config, within};

@@ -2,7 +2,6 @@
 
 use std::process::ExitCode;
 
-use hovercraft_control::admin::Operator;
 use hovercraft_core::node::QuotaStatus;
 
 use super::contact::{Contact, Options, no_leader};

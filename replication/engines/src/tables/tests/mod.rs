@@ -11,10 +11,10 @@ use std::path::PathBuf;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use bytes::Bytes;
 use hovercraft_core::table::{MemoryVersion, Scan, TableSize};
-use prerequisites::{sample};
-use bytes::{Bytes};
-use hovercraft_platform::{entropy};
+use hovercraft_platform::entropy;
+use prerequisites::sample;
 
 use super::*;
 

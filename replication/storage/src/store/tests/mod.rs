@@ -16,8 +16,8 @@ use hovercraft_core::log::entry::ENTRY_LEN;
 use hovercraft_core::membership::{Addresses, Membership};
 use hovercraft_core::storage::starts::{Start, Starts};
 use hovercraft_core::storage::{HardState, Journal, MemoryJournal, PeerStorage, StoredRecord};
-use prerequisites::{sample};
 use hovercraft_simulated_disk::{Loss, SimulatedDisk, Trap};
+use prerequisites::sample;
 
 use super::*;
 use crate::fixture::TestFile;
