@@ -55,11 +55,13 @@ fn kv_commands_work_with_five_nodes() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn kv_commands_work_with_seven_nodes() {
     run_kv_commands("7");
 }
 
 #[test]
+#[ignore = "second tier"]
 fn kv_commands_work_with_nine_nodes() {
     run_kv_commands("9");
 }
@@ -330,6 +332,7 @@ fn up_reports_the_death_of_a_node() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn replicas_recover_from_losses_without_further_load() {
     // 20 % of all datagrams are dropped, and one client with one operation at a time is the only
     // load.

@@ -53,6 +53,7 @@ fn demo_passes_without_an_aggregator() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn demo_passes_with_losses_and_fetches_missing_bodies() {
     let (finished, value) = demo(&["--drop", "1%"]);
     assert_passed(&finished, &value);
@@ -60,12 +61,14 @@ fn demo_passes_with_losses_and_fetches_missing_bodies() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn demo_passes_in_mode_raft() {
     let (finished, value) = demo(&["--mode", "raft", "--seconds", "3"]);
     assert_passed(&finished, &value);
 }
 
 #[test]
+#[ignore = "second tier"]
 fn demo_passes_with_unicast_and_five_nodes() {
     let (finished, value) = demo(&["--nodes", "5", "--fan-out", "unicast", "--seconds", "3"]);
     assert_passed(&finished, &value);

@@ -50,6 +50,7 @@ fn killing_all_nodes_under_load_loses_nothing_with_sync() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn killing_all_nodes_under_load_loses_nothing_with_os() {
     kill_all_nodes_repeatedly(|config| config.durability = Some(Durability::Os));
 }
@@ -106,6 +107,7 @@ fn written_under_load() -> (Nodes, Load) {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn a_running_node_replaces_a_damaged_journal_and_starts_again() {
     let (mut cluster, load) = written_under_load();
     let flip = |path: &Path| {
@@ -129,6 +131,7 @@ fn a_running_node_replaces_a_damaged_journal_and_starts_again() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn a_node_that_has_lost_its_vote_joins_as_a_new_member() {
     let (mut cluster, load) = written_under_load();
     cluster.kill_all();

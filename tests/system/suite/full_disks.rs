@@ -120,6 +120,7 @@ impl Cluster {
 
 /// [`with_seeds`] says how to run this for longer. Each seed has one fault.
 #[test]
+#[ignore = "second tier"]
 fn nodes_with_small_disks_are_killed_filled_damaged_and_replaced_under_load() {
     let Some(mut cluster) = Cluster::new(|config| config.limits.snapshot_bytes = 16 << 20) else { return };
     let load = Load::pipelined(&cluster.nodes.config.client_options(), 3, 4);
@@ -189,6 +190,7 @@ fn nodes_exit_below_the_floor_and_lose_nothing() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn nodes_that_start_without_a_free_byte_free_their_wal_and_their_garbage() {
     let Some(mut cluster) = Cluster::new(|_| {}) else { return };
     cluster.await_ready();
@@ -208,6 +210,7 @@ fn nodes_that_start_without_a_free_byte_free_their_wal_and_their_garbage() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn nodes_below_their_reserve_say_so_and_keep_serving_overwrites() {
     // At the default, the WAL of unsaved changes alone can take most of the space down to the floor.
     let Some(mut cluster) = Cluster::new(|config| config.limits.snapshot_bytes = 8 << 20) else { return };
@@ -227,6 +230,7 @@ fn nodes_below_their_reserve_say_so_and_keep_serving_overwrites() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn a_transfer_waits_until_it_fits_above_the_floor() {
     // With more memory the leader would still have all entries, and no transfer would be needed.
     let Some(mut cluster) = Cluster::new(|config| config.limits.memory_bytes = Some(256 << 20)) else { return };

@@ -46,6 +46,7 @@ fn no_increment_under_the_lock_is_lost_when_the_leader_dies() {
 /// command writes its token twice. With two holders at a time, a lower token would follow a higher
 /// one. A forgotten client would never finish.
 #[test]
+#[ignore = "second tier"]
 fn the_lock_has_one_holder_and_forgets_no_client_under_chaos() {
     let mut config = local_config(3);
     (config.durability, config.faults.loss, config.faults.duplicate) = (Some(Durability::Os), 0.05, 0.05);
@@ -204,6 +205,7 @@ fn the_lock_of_a_killed_process_is_free_after_its_lease() {
 
 /// One backup is restored twice, and then the cluster starts empty.
 #[test]
+#[ignore = "second tier"]
 fn tokens_rise_and_claims_wait_whenever_the_cluster_loses_data() {
     let mut config = local_config(1);
     config.durability = Some(Durability::Os);

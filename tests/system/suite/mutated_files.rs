@@ -42,7 +42,7 @@ fn mutated_files_cause_no_panic() {
     let (_, meta, state) = contents(backup.as_ref()).expect("the backup is genuine");
     assert!(!is_restored(&config, ((u64::MAX, 1), meta, state), scratch.path("last").as_ref()));
     let mut loaded = 0;
-    with_seeds(30, |seed| {
+    with_seeds(prerequisites::sample_size(30, 3), |seed| {
         let (rng, directory) = (&mut SmallRng::seed_from_u64(seed), system_tests::fresh_directory());
         loaded += usize::from(journal(rng, &config, &directory.join("store")));
         forged_backup(rng, &keys, backup.as_ref(), &directory.join("forged"));

@@ -57,6 +57,7 @@ fn fill(nodes: &Nodes) -> u64 {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn a_full_cluster_reads_backs_up_deletes_and_writes_again() {
     let Some(disks) = Disks::new() else { return };
     let mut nodes = start(&disks);

@@ -14,6 +14,7 @@ fn clients_follow_new_members_with_unicast() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn clients_follow_new_members_with_multicast() {
     if multicast_works() {
         replace_all_nodes(|config| config.fan_out = FanOut::Auto);
@@ -31,6 +32,7 @@ fn the_gateway_follows_new_members() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn clients_follow_new_members_in_mode_raft() {
     replace_all_nodes(|config| {
         config.fan_out = FanOut::Unicast;

@@ -14,7 +14,7 @@ fn json(args: &str) -> Value {
 
 #[test]
 fn another_process_reproduces_a_run_from_its_seed() {
-    for number in 0..4 {
+    for number in prerequisites::sample(0..4, 1) {
         let report = lab::swarm::run(swarm::seed_of(5, number));
         let told = json(&format!("sim replay --seed {}", report.seed));
         assert_eq!(told["trace"], format!("{:016x}", report.trace));

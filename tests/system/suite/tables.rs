@@ -76,6 +76,7 @@ fn a_restart_needs_no_snapshot_and_a_damaged_page_is_replaced_by_a_peer() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn a_node_whose_file_was_deleted_fetches_the_tables_under_load() {
     let (mut cluster, load) = start();
     outlast_journal(&cluster);

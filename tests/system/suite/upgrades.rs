@@ -44,6 +44,7 @@ fn append_a_variant(stored: Stored) {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn new_fields_get_their_defaults_when_the_version_changes() {
     add_fields(Stored::InSnapshots);
 }
@@ -99,6 +100,7 @@ fn migrate(stored: Stored) {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn the_rows_of_a_large_table_get_two_fields_under_load() {
     const ROWS: u64 = 30_000;
     const BATCH: u64 = 500;
@@ -186,6 +188,7 @@ fn roll(new: &str, request: &str, stored: Stored) -> Cluster {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn programs_that_do_not_fit_change_no_file_and_their_clients_no_state() {
     let mut cluster = Cluster::new(Durability::Os);
     let incompatibilities = [
@@ -272,6 +275,7 @@ fn changed_replies_stop_the_replay_until_an_operator_accepts_them() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn changed_replies_of_a_follower_are_blamed_on_the_upgrade() {
     diverge_after_a_snapshot(2);
 }
@@ -303,6 +307,7 @@ fn diverge_after_a_snapshot(leader: u16) {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn an_operator_holds_the_change_and_releases_it_without_a_dead_member() {
     let mut cluster = Cluster::new(Durability::Os);
     cluster.upgrade(&["hold"]).good();

@@ -20,6 +20,7 @@ fn side_by_side(script: impl Fn(&str)) {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn a_pipeline_that_is_sent_before_any_reply_is_read_ends() {
     side_by_side(|address| {
         // The replies exceed the output of a connection, and the rest exceeds the buffers of the kernel.
@@ -35,6 +36,7 @@ fn a_pipeline_that_is_sent_before_any_reply_is_read_ends() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn the_commands_of_a_client_that_reads_late_take_effect_before_it_does() {
     side_by_side(|address| {
         let [mut late, mut other] = [(); 2].map(|()| connect(address));
@@ -72,6 +74,7 @@ fn a_connection_that_is_closed_half_or_early_behaves_as_with_redis() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn a_client_that_never_reads_is_closed_and_no_other() {
     let Some(cluster) = Cluster::start(&["--nodes", "1"]) else { return };
     let [mut deaf, mut other] = [(); 2].map(|()| cluster.connect());

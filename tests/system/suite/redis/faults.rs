@@ -16,6 +16,7 @@ use system_tests::{Scratch, signal, until};
 use super::harness::{Client, Cluster, ask_server, connect, kill_server};
 
 #[test]
+#[ignore = "second tier"]
 fn histories_under_chaos_are_linearizable_and_have_no_errors() {
     let Some(mut cluster) = Cluster::start(&["--drop", "2%"]) else { return };
     let second = cluster.front_end(&[]);
@@ -148,6 +149,7 @@ const UNORDERED: &str = "SPOP big, SPOP big 70, SPOP set 2, SRANDMEMBER big -3, 
     SCAN 0, KEYS *, RANDOMKEY, SORT set BY none* ALPHA, TIME, XADD stream * a 1, PEXPIRE set 9000000, PTTL set";
 
 #[test]
+#[ignore = "second tier"]
 fn a_replica_from_a_snapshot_stays_equal_to_the_others() {
     let scratch = Scratch::new();
     let Some(mut cluster) = Cluster::start(&["--data", &scratch.path("data"), "--durability", "os"]) else { return };

@@ -79,6 +79,7 @@ fn limits_refuse_a_write_before_it_is_executed() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn a_script_or_transaction_whose_reply_is_too_long_has_no_effect() {
     let Some(cluster) = Cluster::start(&["--nodes", "1"]) else { return };
     let mut client = cluster.connect();
@@ -109,6 +110,7 @@ fn too_many_messages_close_their_subscribers_and_no_other_client() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn pops_whose_replies_exceed_an_entry_lose_nothing() {
     const LEN: usize = 2_200_000;
     let Some(cluster) = Cluster::start(&["--nodes", "1"]) else { return };
@@ -132,6 +134,7 @@ fn pops_whose_replies_exceed_an_entry_lose_nothing() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn the_last_500_scripts_of_eval_are_kept_alike_by_old_and_new_servers() {
     let Some(mut cluster) = Cluster::start(&[]) else { return };
     let mut client = cluster.connect();

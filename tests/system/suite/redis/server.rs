@@ -203,6 +203,7 @@ fn a_local_failure_ends_the_node_and_only_a_crash_blames_the_entry() {
 }
 
 #[test]
+#[ignore = "second tier"]
 fn only_another_patch_release_of_the_server_is_admitted() {
     for durability in [Durability::Os, Durability::Memory] {
         let Some(mut cluster) = Wrapped::new(3, durability) else { return };
