@@ -104,7 +104,7 @@
 //! - §7.5, a node acknowledges, forgets, and elects a node that has missed the entry:
 //!   `failover::a_follower_that_forgot_its_acknowledgements_elects_no_leader`
 //! - §7.5, the file that marks a used identity was on a disk that is gone:
-//!   `normal_operation::a_restarted_in_memory_node_is_refused_and_says_why`,
+//!   `normal_operation::a_second_process_with_the_identity_of_a_member_is_refused_and_says_why`,
 //!   `durability::a_replaced_disk_is_refused`
 //! - §5.6, 7.5, 8, a process that has forgotten its promises commits early, counts through the
 //!   aggregator, or is refused by members that have moved: `amnesia`
