@@ -6,16 +6,18 @@
 
 #![forbid(unsafe_code)]
 
+mod addresses;
 pub mod bundles;
 pub mod check;
 pub mod checkers;
+mod engine;
 mod event;
-pub mod file_system;
 pub mod flight;
 pub mod network;
 pub mod page;
 pub mod panics;
 pub mod pcap;
+mod probe;
 pub mod recording;
 pub mod registers;
 pub mod schedule;

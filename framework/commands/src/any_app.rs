@@ -4,12 +4,14 @@ use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
 use history::subject::Subject;
+use hovercraft_config::ClientOptions;
+use hovercraft_config::ClusterConfig;
+use hovercraft_control::node::{self, RunningNode, StoredState, TrialService};
 use hovercraft_core::service::schema::Schema;
 use hovercraft_core::service::{ClientHello, Descriptor, Message};
 use hovercraft_core::{Class, NodeId, StateMachine};
-use hovercraft_runtime::client::{ClientOptions, Kind};
-use hovercraft_runtime::config::ClusterConfig;
-use hovercraft_runtime::node::{self, RunningNode, StartError, StoredState, TrialService};
+use hovercraft_runtime::client::Kind;
+use hovercraft_runtime::node::StartError;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use serde::de::DeserializeOwned;
@@ -20,11 +22,9 @@ use crate::checked::replay::Replay;
 use crate::health::Finding;
 use crate::output::Failure;
 use crate::replica::Replica;
+use crate::requests::Draw;
 use crate::runnable::{Runnable, from_text, to_json};
 use crate::versions::Candidate;
-
-/// Draws a random request for the client with the given number.
-pub type Draw = Arc<dyn Fn(&mut SmallRng, u64) -> (Kind, Bytes) + Send + Sync>;
 
 /// A subcommand of this program that runs a TCP server through which clients use the service.
 #[derive(Clone, Copy, Debug)]

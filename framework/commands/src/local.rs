@@ -7,15 +7,16 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
 
+use hovercraft_config::ClientOptions;
+use hovercraft_config::{ClusterConfig, FanOut, LocalPorts};
+use hovercraft_control::admin;
+use hovercraft_control::node;
 use hovercraft_core::NodeId;
 use hovercraft_core::node::StatusReport;
-use hovercraft_runtime::client::{self, ClientOptions};
-use hovercraft_runtime::config::{ClusterConfig, FanOut, LocalPorts};
-use hovercraft_runtime::node;
 use r2p2::Address;
 use r2p2_udp::Clock;
 
-use crate::naming::program_name;
+use crate::naming::short_name;
 use crate::output::{Failure, tell};
 use crate::place::{self, ClusterFiles};
 use crate::processes::{self, Event, Events, NodeCommand, Process, Role};
@@ -234,11 +235,11 @@ pub(crate) fn launch(role: Role, command: &mut Command, files: &ClusterFiles) ->
 }
 
 /// Requests the status of several nodes in parallel.
-pub fn ask_all(options: &ClientOptions, ids: &[u16]) -> Vec<Result<StatusReport, client::StatusError>> {
+pub fn ask_all(options: &ClientOptions, ids: &[u16]) -> Vec<Result<StatusReport, admin::StatusError>> {
     std::thread::scope(|scope| {
         let ask = |id: &u16| {
             let node = NodeId(*id);
-            scope.spawn(move || client::status(options, node))
+            scope.spawn(move || admin::status(options, node))
         };
         let asked: Vec<_> = ids.iter().map(ask).collect();
         asked.into_iter().map(|asked| asked.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))).collect()
@@ -246,9 +247,9 @@ pub fn ask_all(options: &ClientOptions, ids: &[u16]) -> Vec<Result<StatusReport,
 }
 
 /// The leader with the highest term, or the node of an unreplicated service.
-pub fn leader_of(reports: &[StatusReport]) -> Option<u16> {
+pub fn leader_of<'a>(reports: impl IntoIterator<Item = &'a StatusReport>) -> Option<u16> {
     let leads = |report: &&StatusReport| report.role == "leader" || report.role == "unreplicated";
-    let leader = reports.iter().filter(leads).max_by_key(|report| report.term)?;
+    let leader = reports.into_iter().filter(leads).max_by_key(|report| report.term)?;
     u16::try_from(leader.node).ok()
 }
 
@@ -331,7 +332,7 @@ pub(crate) fn majority_note(alive: usize, nodes: usize) -> String {
 /// Returns the default directory for the report of a demo. It is new for each process, and is not
 /// removed at the end.
 pub(crate) fn report_directory() -> PathBuf {
-    std::env::temp_dir().join(format!("{}-demo-{}", program_name(), std::process::id()))
+    std::env::temp_dir().join(format!("{}-demo-{}", short_name(), std::process::id()))
 }
 
 #[cfg(test)]

@@ -94,9 +94,9 @@ mod app;
 pub mod client;
 #[cfg(feature = "program")]
 pub mod command;
-#[cfg(feature = "program")]
-mod commands;
 pub mod config;
+#[cfg(feature = "program")]
+mod contents;
 pub mod datapath;
 pub mod node;
 #[cfg(feature = "program")]
@@ -104,9 +104,6 @@ mod program;
 pub mod service;
 #[cfg(feature = "simulator")]
 pub mod simulator;
-#[cfg(feature = "tls")]
-#[doc(hidden)]
-pub mod tls;
 #[cfg(feature = "program")]
 mod versions;
 #[cfg(feature = "bench")]

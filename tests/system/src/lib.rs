@@ -20,8 +20,8 @@ use std::time::Duration;
 
 pub use hovercraft_commands::processes::Process;
 use hovercraft_commands::processes::Role;
+use hovercraft_config::{ClusterConfig, FanOut, LocalPorts};
 use hovercraft_multicast::fan_out::{Group, Interface, PROBE_TIMEOUT};
-use hovercraft_runtime::config::{ClusterConfig, FanOut, LocalPorts};
 use r2p2::{Address, Instant};
 use r2p2_udp::Clock;
 use serde_json::Value;
@@ -64,6 +64,13 @@ pub fn program() -> &'static Path {
 /// Runs the program until it ends.
 pub fn run<S: AsRef<OsStr>>(args: impl IntoIterator<Item = S>) -> Finished {
     run_with_input(args, b"")
+}
+
+/// Runs the `lab` binary until it ends. It has the project's own swarm and benchmarks.
+pub fn run_lab<S: AsRef<OsStr>>(args: impl IntoIterator<Item = S>) -> Finished {
+    let mut command = Command::new(program().with_file_name("lab-under-test"));
+    command.args(args);
+    finish(command, b"")
 }
 
 /// Path of the program `book`, whose service is that of a new project.
@@ -217,6 +224,16 @@ fn status_of(config: &Path, processes: &[(u16, u32)]) -> Value {
     let has_answered = |id: u16| nodes.iter().any(|node| node["node"] == id && node["reachable"] == true);
     let is_complete = processes.iter().all(|&(id, pid)| has_answered(id) || !alive(pid));
     if is_complete { status } else { ask("5") }
+}
+
+/// Repeats `status` until it shows a leader and the members, which an election can delay.
+fn with_members(status: impl Fn() -> Value) -> Value {
+    let mut last = Value::Null;
+    until("`status` shows a leader and the members", || {
+        last = status();
+        last["leader"].is_u64() && last["epoch"].is_u64()
+    });
+    last
 }
 
 /// Whether multicast works on the loopback interface. If not, the test is [skipped](prerequisites).
@@ -463,6 +480,11 @@ impl Up {
     pub fn status(&self) -> Value {
         let processes: Vec<_> = self.ids().into_iter().map(|id| (id, self.pid(id))).collect();
         status_of(&self.config_path(), &processes)
+    }
+
+    /// Output of `hovercraft status --json`, as soon as it shows a leader and the members.
+    pub fn members(&self) -> Value {
+        with_members(|| self.status())
     }
 
     /// Id of the leader. Waits until there is one.

@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use hovercraft_commands::processes::{Process, Role, wrapped};
+use hovercraft_config::ClusterConfig;
+use hovercraft_config::keys::create_cluster;
 use hovercraft_core::NodeId;
-use hovercraft_runtime::config::ClusterConfig;
-use hovercraft_runtime::keys::create_cluster;
 use serde_json::Value;
 
 use crate::{Finished, fresh_directory, items, program, run, run_cluster, status_of, until};
@@ -217,12 +217,12 @@ impl Nodes {
         nodes.iter().find(|node| node["node"] == id)?["applied"].as_u64()
     }
 
-    /// Output of `hovercraft cluster members --json`.
+    /// Output of `hovercraft status --json`, as soon as it shows a leader and the members.
     ///
     /// # Panics
-    /// If no node answers.
+    /// If no leader answers.
     pub fn members(&self) -> Value {
-        self.cluster(&["members", "--json"]).json()
+        crate::with_members(|| self.status())
     }
 
     /// Role of a node in the group; `None` if it is not a member.

@@ -1,6 +1,6 @@
 //! Clusters as a user runs them, with `up`, `kv`, `status` and kill -9.
 
-use hovercraft_runtime::config::FanOut;
+use hovercraft_config::FanOut;
 use system_tests::{Process, Up, alive, counter, fresh_directory, items, run, run_in, signal, until};
 
 /// Runs every `kv` command against a cluster of `nodes` nodes.
@@ -123,7 +123,7 @@ fn keys_and_values_may_contain_any_bytes() {
 
 #[test]
 fn keys_and_values_beyond_the_limit_are_refused() {
-    use hovercraft_cli::kv::{KEY_MAX, VALUE_MAX};
+    use hovercraft_kv::{KEY_MAX, VALUE_MAX};
 
     let up = Up::start(&[]);
     up.kv_with_input(&["set", "big", "-"], &vec![b'x'; VALUE_MAX]).good();
@@ -198,7 +198,7 @@ fn a_node_that_lost_its_state_rejoins_as_a_new_incarnation() {
     for incarnation in [2, 3] {
         let mut again = Process::spawn(&mut up.node_command(victim)).expect("the process can be started");
         until("the node is a voter again", || {
-            let members = up.cluster(&["members", "--json"]).json();
+            let members = up.members();
             let members = items(&members["members"]);
             let back = members.iter().find(|member| member["node"] == victim);
             back.is_some_and(|member| member["incarnation"] == incarnation && member["role"] == "voter")
@@ -212,7 +212,7 @@ fn a_node_that_lost_its_state_rejoins_as_a_new_incarnation() {
 fn all_nodes_send_replies_and_each_read_is_executed_once() {
     use std::time::Duration;
 
-    use hovercraft_cli::kv::{Request, Response};
+    use hovercraft_kv::{Request, Response};
     use hovercraft_runtime::client::{Kind, Outcome, PipelinedClient};
 
     const OPERATIONS: u64 = 3000;

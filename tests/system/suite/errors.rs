@@ -4,7 +4,7 @@ use std::fs;
 use std::net::UdpSocket;
 use std::path::PathBuf;
 
-use hovercraft_runtime::config::ClusterConfig;
+use hovercraft_config::ClusterConfig;
 use system_tests::{Finished, Up, fresh_directory, local_config, run, run_in, signal};
 
 /// A directory with a configuration file. It is removed when dropped.
@@ -87,7 +87,7 @@ fn an_unknown_interface_is_named() {
 fn a_port_in_use_is_named() {
     let mut taken = None;
     let config = Configured::new(|config| {
-        config.fan_out = hovercraft_runtime::config::FanOut::Unicast;
+        config.fan_out = hovercraft_config::FanOut::Unicast;
         taken = Some(UdpSocket::bind(config.nodes[1].requests).expect("the port is free"));
     });
     let finished = config.node("2");
@@ -161,6 +161,15 @@ fn invalid_arguments_end_with_exit_code_2() {
     let wrong_hex = Configured::new(|_| {});
     let finished = run(["kv", "--config", &wrong_hex.path(), "--hex", "get", "0g"]);
     assert!(finished.bad(2).contains("hexadecimal"));
+}
+
+#[test]
+fn the_help_begins_with_the_commands_to_try() {
+    let help = run(["--help"]);
+    let list = help.good().lines().skip_while(|line| *line != "Try:");
+    // Further indented lines continue a description.
+    let names = list.filter(|line| !line.starts_with("   ")).filter_map(|line| line.split_whitespace().next());
+    assert_eq!(names.take(9).collect::<Vec<_>>().join(" "), "Try: demo up kv lock redis call Develop: new", "{help:?}");
 }
 
 #[test]

@@ -9,10 +9,10 @@ use std::thread;
 use ::chaos::namespaces::{HOSTS, Namespaces, namespace_command, sh};
 use ::chaos::process::Process;
 use ::chaos::setup::{Host, Network, OPERATOR};
-use hovercraft_cli::kv::Request;
-use hovercraft_runtime::client::{ClientOptions, Kind, Outcome, PipelinedClient};
-use hovercraft_runtime::config::ClusterConfig;
-use hovercraft_runtime::keys::create_cluster;
+use hovercraft_config::keys::create_cluster;
+use hovercraft_config::{ClientOptions, ClusterConfig};
+use hovercraft_kv::Request;
+use hovercraft_runtime::client::{Kind, Outcome, PipelinedClient};
 use serde_json::Value;
 use system_tests::load::Load;
 use system_tests::{HANG, Up, counter, program, run, signal, until};
@@ -308,7 +308,7 @@ fn status() -> Value {
 }
 
 fn members() -> String {
-    on_clients(|| run(["cluster", "members", "--config", CONFIG, "--json"])).stdout
+    status()["members"].to_string()
 }
 
 /// Waits until every node receives further multicast of clients, and every follower that of the

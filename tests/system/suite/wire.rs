@@ -5,9 +5,9 @@ use std::net::{Ipv4Addr, UdpSocket};
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_cli::kv::{Request, Response};
+use hovercraft_config::ClusterConfig;
+use hovercraft_kv::{Request, Response};
 use hovercraft_multicast::fan_out::TTL_DEFAULT;
-use hovercraft_runtime::config::ClusterConfig;
 use r2p2::Address;
 use system_tests::{HANG, Up, counter, fresh_directory, local_config, multicast_works, until};
 

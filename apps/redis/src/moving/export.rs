@@ -9,8 +9,8 @@ use std::path::Path;
 use std::time::Duration;
 
 use hovercraft::client::ClientOptions;
+use hovercraft_control::admin::{BackupError, Operator};
 use hovercraft_core::snapshot::{CHUNK_LEN, SnapshotStore as _};
-use hovercraft_runtime::client::{BackupError, Operator};
 use hovercraft_runtime::storage::snapshot_store::FileSnapshotStore;
 use hovercraft_runtime::storage::{Safety, files};
 
@@ -35,7 +35,7 @@ impl Export {
     /// # Errors
     /// Fails if the snapshot cannot be obtained or stored. The error message says what happened and
     /// what to do.
-    pub fn take(options: &ClientOptions, directory: &Path, mut progress: impl FnMut(u64, u64)) -> io::Result<Self> {
+    pub fn take(options: &ClientOptions, directory: &Path, progress: &mut dyn FnMut(u64, u64)) -> io::Result<Self> {
         let no_room = |error| {
             io::Error::other(format!("cannot use {}: {error}; free disk space, or set TMPDIR", directory.display()))
         };

@@ -4,15 +4,16 @@ use std::collections::BTreeMap;
 use std::thread;
 use std::time::Duration;
 
-use hovercraft_runtime::client::{self, ClientOptions, Operator, OperatorError};
-use hovercraft_runtime::config::ClusterConfig;
+use hovercraft_config::ClientOptions;
+use hovercraft_config::ClusterConfig;
+use hovercraft_control::admin::{self, Operator, OperatorError};
 use r2p2::Address;
 use r2p2_udp::wall_time;
 
 use super::diagnosis::two_clusters;
 use super::interval::{Activity, Interval};
 use crate::output::Failure;
-use crate::status::{counter, roles};
+use crate::reports::counter;
 
 /// Time limit for a report.
 const TIMEOUT: Duration = Duration::from_secs(1);
@@ -101,7 +102,7 @@ impl Observer {
                 .map(|(id, (address, operator))| (*id, scope.spawn(move || ask_node(operator, *address, last))));
             let asked: Vec<_> = asked.collect();
             for (name, address, before) in &mut self.roles {
-                let now = client::role_status(&self.options, *address).ok().map(|status| {
+                let now = admin::role_status(&self.options, *address).ok().map(|status| {
                     let refusals = status.counters.iter().filter(|found| found.name.contains(".requests_refused"));
                     refusals.map(|found| found.value).sum::<u64>()
                 });
@@ -134,6 +135,15 @@ impl Observer {
         self.nodes.extend(rest);
         Ok(interval)
     }
+}
+
+/// Names and addresses of the aggregator, the gateway and the router, if the configuration has
+/// them.
+pub(crate) fn roles(config: &ClusterConfig) -> impl Iterator<Item = (&'static str, Address)> {
+    let aggregator = config.aggregator().map(|address| ("aggregator", address));
+    let gateway = config.gateway.map(|gateway| ("gateway", gateway.address));
+    let router = config.router.as_ref().map(|router| ("router", router.address));
+    aggregator.into_iter().chain(gateway).chain(router)
 }
 
 fn ask_node(operator: &mut Operator, address: Address, last: &Interval) -> Result<Activity, OperatorError> {

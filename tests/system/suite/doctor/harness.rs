@@ -10,11 +10,11 @@ use std::{fs, thread};
 
 use hovercraft::service::{Bytes, Reply, StateMachine};
 use hovercraft::{Class, Context, QueryContext};
-use hovercraft_cli::kv::Request;
+use hovercraft_config::{ClusterConfig, Durability, Threads};
+use hovercraft_control::node::RunningNode;
 use hovercraft_core::service::BoxError;
+use hovercraft_kv::Request;
 use hovercraft_runtime::client::{Kind, PipelinedClient};
-use hovercraft_runtime::config::{ClusterConfig, Durability, Threads};
-use hovercraft_runtime::node::RunningNode;
 use serde_json::Value;
 use system_tests::nodes::Nodes;
 use system_tests::{fresh_directory, local_config, run, until};

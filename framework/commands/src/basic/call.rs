@@ -1,0 +1,46 @@
+//! `hovercraft call`: sends one request to the service.
+
+use std::process::ExitCode;
+
+use crate::args::ServiceArgs;
+use crate::command::ClientArgs;
+use crate::output::{Failure, read_stdin, say_value};
+
+/// Send one request to the cluster, and print the reply.
+///
+/// Requests and replies are JSON if the service has that form, and otherwise bytes. An enum
+/// variant without fields and a string may be written without quotes.
+///
+/// The request is executed at most once, even if it has to be retransmitted. If there is no reply
+/// in time, the outcome is unknown, and the command says so.
+#[derive(clap::Args, Debug)]
+#[command(after_help = "Examples:\n  \
+        hovercraft call Show\n  \
+        hovercraft call '{\"Add\": {\"item\": \"bolt\", \"count\": 3}}'\n  \
+        hovercraft call - < request.json")]
+pub(crate) struct Args {
+    /// The request; `-` reads it from standard input.
+    #[arg(allow_hyphen_values = true)]
+    request: String,
+    #[command(flatten)]
+    client: ClientArgs,
+    #[command(flatten)]
+    service: ServiceArgs,
+}
+
+pub(crate) fn run(args: Args) -> Result<ExitCode, Failure> {
+    let app = args.service.app()?;
+    let request = if args.request == "-" { read_stdin()? } else { args.request.into_bytes() };
+    let codec = app.codec_for(&request);
+    let request = (codec.parse)(&request).map_err(|why| {
+        Failure::usage(format!("this is no request of {}: {why}", app.name)).means("Nothing was sent.")
+    })?;
+    let reply = args.client.connect_as(app)?.send((codec.kind)(&request), request)?;
+    let reply = (codec.show_reply)(&reply).map_err(|why| {
+        Failure::new(format!("this program cannot decode the reply of {}: {why}", app.name))
+            .means("The request was executed.")
+            .todo("Use a program with the version of the service that `hovercraft status` shows.")
+    })?;
+    say_value(&reply);
+    Ok(ExitCode::SUCCESS)
+}

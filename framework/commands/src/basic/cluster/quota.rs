@@ -1,0 +1,92 @@
+//! `hovercraft cluster quota`: shows and sets the limit on the size of the tables.
+
+use std::process::ExitCode;
+
+use hovercraft_control::admin::Operator;
+use hovercraft_core::node::QuotaStatus;
+
+use super::contact::{Contact, Options, no_leader};
+use crate::command::commit_quota;
+use crate::health::{Activity, Observer, quota_too_large};
+use crate::output::{Failure, tell};
+use crate::reports::{describe_quota, quota_to_json};
+
+/// Show how much of the quota the tables use; with an argument, set the quota first.
+///
+/// Above the quota, writes are refused unless the service allows them, as it should for deletes.
+/// The default is what the disks of a majority can hold, or 8 GiB without disks. State outside
+/// tables does not count, so the quota never limits a service without them.
+#[derive(clap::Args, Debug)]
+#[command(after_help = "Exit code 1 if no leader completes the command within the timeout.\n\n\
+    Examples:\n  \
+        hovercraft cluster quota\n  \
+        hovercraft cluster quota 20GiB\n  \
+        hovercraft cluster quota default")]
+pub(super) struct Args {
+    /// The new quota with its unit (B, KiB, MiB, GiB or TiB), or `default`.
+    #[arg(value_name = "SIZE", value_parser = parse)]
+    quota: Option<NewQuota>,
+    #[command(flatten)]
+    options: Options,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum NewQuota {
+    Default,
+    Bytes(u64),
+}
+
+pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
+    let mut contact = Contact::new(&args.options)?;
+    let Contact { ref mut operator, timeout, ref config } = contact;
+    let quota = match args.quota {
+        Some(NewQuota::Default) => commit_quota(operator, None, timeout)?,
+        Some(NewQuota::Bytes(bytes)) => commit_quota(operator, Some(bytes), timeout)?,
+        None => {
+            let report = operator.members(timeout / 2)?;
+            let (_, leader) = report.leader.and_then(|node| report.membership.of_node(node)).ok_or_else(no_leader)?;
+            operator.status(leader.addresses.requests, timeout / 2)?.quota.unwrap_or_default()
+        }
+    };
+    args.options.print(quota_to_json(quota), describe_quota(quota));
+
+    // The quota is already set, so a failed check is no failure of the command.
+    if args.quota.is_some()
+        && let Ok(interval) = Observer::new(config).and_then(|mut observer| observer.observe())
+        && let Some(finding) = interval.nodes.iter().filter(|node| has_applied(node, quota)).find_map(quota_too_large)
+    {
+        tell(format_args!("warning: {}\n{}", finding.what, finding.todo));
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn has_applied(node: &Activity, quota: QuotaStatus) -> bool {
+    node.now.quota.is_some_and(|own| own.bytes == quota.bytes)
+}
+
+/// Requires a unit, because a number that was meant as GiB would make the cluster read-only.
+fn parse(text: &str) -> Result<NewQuota, &'static str> {
+    if text == "default" {
+        return Ok(NewQuota::Default);
+    }
+    let units = [("B", 0), ("KiB", 10), ("MiB", 20), ("GiB", 30), ("TiB", 40)];
+    let bytes = units.into_iter().find_map(|(unit, shift)| {
+        let count: u64 = text.strip_suffix(unit)?.trim().parse().ok()?;
+        count.checked_mul(1 << shift)
+    });
+    bytes.map(NewQuota::Bytes).ok_or("expected a whole number with a unit, such as 512MiB or 20GiB, or `default`")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_quota_needs_a_unit() {
+        assert_eq!(parse("20GiB"), Ok(NewQuota::Bytes(20 << 30)));
+        assert_eq!(parse("0B"), Ok(NewQuota::Bytes(0)));
+        for wrong in ["20", "GiB", "-1MiB", "20GB", "99999999TiB"] {
+            assert!(parse(wrong).is_err(), "{wrong}");
+        }
+    }
+}

@@ -1,0 +1,191 @@
+//! `hovercraft cluster restore`: creates the data of a new cluster from a backup.
+
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use hovercraft_config::keys::KeySource;
+use hovercraft_config::{ClusterConfig, Durability};
+use hovercraft_control::node::{self, RestoreNodeError, StoredState};
+use hovercraft_core::NodeId;
+use hovercraft_runtime::storage::backups::{self, Backup};
+use hovercraft_runtime::storage::files;
+use hovercraft_runtime::storage::snapshot_store::FileSnapshotStore;
+use serde_json::json;
+
+use super::contact::parse_node;
+use crate::any_app::AnyApp;
+use crate::catalog::{Catalog, catalog};
+use crate::output::{Failure, say};
+
+/// Create the data of a new cluster from a backup; then start its nodes.
+///
+/// The configuration is that of the new cluster, with durability = "os" or "sync". It may list
+/// other nodes and other addresses than the old cluster, and should have a different `group`. If
+/// the nodes are on several machines, run this command with the same backup on each of them, with
+/// --id. Existing data is never overwritten: the command fails for a node that has data.
+///
+/// Of the backups in a directory it takes the latest. It refuses to choose among several clusters,
+/// which includes a cluster before and after a restore, a recovery or an empty start. Before it
+/// writes anything, it loads the backup into the service, which needs as much memory as a node.
+#[derive(clap::Args, Debug)]
+#[command(after_help = "Examples:\n  \
+        hovercraft cluster restore ./backup --config new.toml             all nodes on this machine\n  \
+        hovercraft cluster restore ./backup --config new.toml --id 2      only n2\n  \
+        hovercraft cluster restore ./backup --config new.toml --latest    of whichever cluster")]
+pub(super) struct Args {
+    /// Directory written by `hovercraft cluster backup`, or one `.snapshot` file in it.
+    #[arg(value_name = "BACKUP")]
+    backup: PathBuf,
+    /// Restore the backup that was written last, even if the directory has backups of several
+    /// clusters.
+    #[arg(long)]
+    latest: bool,
+    /// Service that must be able to load the backup [default: the one that was backed up].
+    #[arg(long, value_parser = Catalog::names(catalog().apps.iter()))]
+    app: Option<String>,
+    /// Skip the check that the service can load the backup. Use this if the nodes run a service
+    /// that this program does not contain.
+    #[arg(long, conflicts_with = "app")]
+    unchecked: bool,
+    /// Configuration of the new cluster.
+    #[arg(long, value_name = "FILE")]
+    config: PathBuf,
+    /// Key file of the cluster that was backed up [default: the key of the new cluster].
+    #[arg(long, value_name = "FILE", conflicts_with = "trust")]
+    key: Option<PathBuf>,
+    /// Accept a backup without verifying which cluster wrote it.
+    #[arg(long)]
+    trust: bool,
+    /// Create the data of this node only [default: all nodes without `join = true`].
+    #[arg(long, value_name = "NODE", value_parser = parse_node)]
+    id: Option<NodeId>,
+    /// Print the result as one JSON object.
+    #[arg(long)]
+    json: bool,
+}
+
+pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
+    let config = ClusterConfig::load(&args.config).map_err(Failure::usage)?;
+    if config.durability() == Durability::Memory {
+        return Err(Failure::usage("a cluster with durability = \"memory\" cannot be restored from a backup")
+            .todo("Set `data_dir` in the new configuration, and remove `durability`."));
+    }
+    if !args.backup.exists() {
+        return Err(Failure::usage(format!("there is no directory {}", args.backup.display())));
+    }
+    let source = args.key.clone().map_or_else(|| config.key_source(), KeySource::File);
+    if !args.trust {
+        match (source.peek().map_err(Failure::new)?, source.path()) {
+            (Some(keys), _) => keys.verify_backup(&args.backup).map_err(Failure::new)?,
+            (None, Some(path)) => {
+                return Err(Failure::new(format!("there is no key file {} to check the backup with", path.display()))
+                    .todo("Name the key file of the cluster that was backed up with --key, or pass --trust."));
+            }
+            (None, None) => {}
+        }
+    }
+    let all = Backup::list(&files(), &args.backup).map_err(Failure::new)?;
+    let backup = choose(&all, args.latest)?;
+    let nodes: Vec<NodeId> = match args.id {
+        Some(id) => vec![id],
+        None => config.nodes.iter().filter(|entry| !entry.join).map(|entry| entry.node()).collect(),
+    };
+    let Some(first) = nodes.first() else { return Err(Failure::usage("all nodes have `join = true`")) };
+    let of_node = |node: NodeId| move |error| Failure::new(format!("node {node}: {error}"));
+    for node in &nodes {
+        node::check_restore(&config, *node).map_err(of_node(*node))?;
+    }
+    let open = || FileSnapshotStore::inspect(&files(), &backup.path).map_err(Failure::new);
+    let mut service = backup.label.as_ref().map(|label| label.service.as_str());
+    if !args.unchecked {
+        service = Some(load(args.app.as_deref().or(service), &config, *first, open()?)?);
+    }
+    for node in &nodes {
+        node::restore(&config, *node, &mut open()?).map_err(of_node(*node))?;
+    }
+    let index = backup.info.index;
+    if args.json {
+        say(json!({
+            "nodes": nodes.iter().map(|node| node.0).collect::<Vec<_>>(),
+            "index": index,
+            "file": backup.path,
+            "cluster": backup.cluster.to_string(),
+            "written": backup.written_us().map(utc),
+            "service": service,
+        }));
+    } else {
+        let nodes: Vec<String> = nodes.iter().map(NodeId::to_string).collect();
+        say(format_args!("restored {}; start the nodes, which continue after log entry {index}", nodes.join(", ")));
+        say(format_args!("took {}", describe(backup)));
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Chooses the latest backup. Fails if the backups belong to several timelines (log histories, each
+/// begun by an init, restore or recovery), unless the operator has passed `--latest`
+/// (`takes_last`).
+pub(super) fn choose(all: &[Backup], takes_last: bool) -> Result<&Backup, Failure> {
+    match backups::choose(all, takes_last) {
+        Ok(backup) => Ok(backup),
+        Err(candidates) if candidates.is_empty() => Err(Failure::new(RestoreNodeError::Empty)),
+        Err(candidates) => {
+            let has_times = candidates.iter().all(|backup| backup.label.is_some());
+            let lines: Vec<String> = candidates.iter().map(|backup| describe(backup)).collect();
+            let or = if has_times { ", or take the last of them with --latest" } else { "" };
+            Err(Failure::new("the directory has backups of different clusters or timelines, so nothing was restored")
+                .means(format!(
+                    "A restore, a recovery and an empty start each begin a new timeline. The latest backup of each is:\n{}",
+                    lines.join("\n")
+                ))
+                .todo(format!("Name one of these files in place of the directory{or}.")))
+        }
+    }
+}
+
+/// Loads a backup into the service `name`, or with `None` into the first service that accepts it.
+/// Returns the name of that service.
+fn load(
+    name: Option<&str>,
+    config: &ClusterConfig,
+    node: NodeId,
+    backup: FileSnapshotStore,
+) -> Result<&'static str, Failure> {
+    if let Some(name) = name.filter(|name| catalog().apps_named(Some(name)).next().is_none()) {
+        return Err(Failure::new(format!("the backup is of the service {name:?}, which this program does not have"))
+            .todo("Restore it with the program of the nodes. See also --unchecked."));
+    }
+    let mut state = StoredState::of_backup(backup).map_err(Failure::new)?;
+    let loaded = AnyApp::first_to_load(catalog().apps_named(name), config, node, &mut state);
+    loaded.map(|(app, _)| app.name.as_str()).map_err(|error| {
+        Failure::new(format!("this program cannot load the backup, so nothing was restored: {error}"))
+            .todo("Use the program that has written the backup. If the file is damaged, name another.")
+    })
+}
+
+fn describe(backup: &Backup) -> String {
+    let label = backup.label.as_ref();
+    let label = label.map(|label| format!(", service {}, written {}", label.service, utc(label.written_us)));
+    let (path, cluster, index) = (backup.path.display(), backup.cluster, backup.info.index);
+    format!("{path} (cluster {cluster}, log entry {index}{})", label.unwrap_or_default())
+}
+
+/// Formats a time in microseconds since 1970 as an RFC 3339 timestamp in UTC.
+fn utc(micros: u64) -> String {
+    let seconds = (micros / 1_000_000) as libc::time_t;
+    // SAFETY: all zeros are a valid `tm`, and both pointers are valid during the call.
+    let at = unsafe {
+        let mut at: libc::tm = std::mem::zeroed();
+        libc::gmtime_r(&raw const seconds, &raw mut at);
+        at
+    };
+    let (year, month) = (at.tm_year + 1900, at.tm_mon + 1);
+    format!("{year}-{month:02}-{:02}T{:02}:{:02}:{:02}Z", at.tm_mday, at.tm_hour, at.tm_min, at.tm_sec)
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn times_are_written_in_utc() {
+        assert_eq!(super::utc(1_709_210_096_999_999), "2024-02-29T12:34:56Z");
+    }
+}

@@ -1,0 +1,47 @@
+//! `hovercraft cluster snapshot`: makes nodes take a snapshot now.
+
+use std::process::ExitCode;
+
+use hovercraft_core::NodeId;
+
+use super::contact::{Contact, Options, parse_node};
+use crate::output::{Failure, say, tell};
+
+/// Make nodes take a snapshot now and truncate their logs.
+///
+/// Nodes also do this by themselves whenever their log has grown by `limits.snapshot_bytes`. A
+/// snapshot taken by hand shortens the next restart. The command returns when the nodes have
+/// started; it does not wait for the snapshots.
+#[derive(clap::Args, Debug)]
+#[command(after_help = "Examples:\n  \
+        hovercraft cluster snapshot          all members\n  \
+        hovercraft cluster snapshot 2")]
+pub(super) struct Args {
+    /// Node that takes a snapshot [default: all members].
+    #[arg(value_name = "NODE", value_parser = parse_node)]
+    node: Option<NodeId>,
+    #[command(flatten)]
+    options: Options,
+}
+
+pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
+    let mut contact = Contact::new(&args.options)?;
+    let results = contact.operator.begin_snapshots(args.node, contact.timeout)?;
+    if results.is_empty() {
+        return Err(Failure::new("there is no such node in this cluster").todo("`hovercraft status` lists the nodes."));
+    }
+    let mut begun = Vec::new();
+    for (node, result) in &results {
+        match result {
+            Ok(()) => begun.push(node.0),
+            Err(error) => tell(format_args!("{node}: {error}")),
+        }
+    }
+    if args.options.json {
+        say(serde_json::json!({ "nodes": begun }));
+    } else if !begun.is_empty() {
+        let names: Vec<String> = begun.iter().map(|node| format!("n{node}")).collect();
+        say(format_args!("snapshot started on {}", names.join(", ")));
+    }
+    Ok(if begun.len() == results.len() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}

@@ -1,0 +1,75 @@
+//! Checks of the network, as far as one machine can tell.
+
+use std::net::UdpSocket;
+
+use hovercraft_config::{ClusterConfig, FanOut, NodeEntry};
+use hovercraft_multicast::fan_out::Route;
+use r2p2::wire::BASE_PACKET_MAX;
+use r2p2_udp::{BufferSizes, Clock, Provider, Setup, SetupError, SocketOptions};
+
+use crate::health::Finding;
+use crate::health::Severity::{self, Advice, Warning};
+
+/// The nodes whose addresses belong to this machine.
+pub(super) fn own_nodes(config: &ClusterConfig) -> Vec<&NodeEntry> {
+    config.nodes.iter().filter(|entry| UdpSocket::bind((entry.peers.ip(), 0)).is_ok()).collect()
+}
+
+pub(super) fn check(config: &ClusterConfig) -> Vec<Finding> {
+    let multicast = (config.fan_out != FanOut::Unicast).then(|| match config.fan_out_works() {
+        Ok(()) => Severity::Ok.of("multicast", "works on this machine"),
+        Err(error) => Advice.of("multicast", error),
+    });
+    [datapath(config)].into_iter().chain(multicast).chain(paths(config)).chain(buffers(config)).collect()
+}
+
+fn datapath(config: &ClusterConfig) -> Finding {
+    let open = || {
+        let provider = Provider::named(&config.datapath)?;
+        provider.open(Setup::new(Clock::new()))?;
+        Ok::<_, SetupError>(provider.name())
+    };
+    match open() {
+        Ok(Provider::PORTABLE) => {
+            Advice.of("datapath", "portable, which does not count the datagrams that the system drops")
+        }
+        Ok(name) => Severity::Ok.of("datapath", name),
+        Err(error) => Warning.of("datapath", error),
+    }
+}
+
+fn paths(config: &ClusterConfig) -> Vec<Finding> {
+    let (mut findings, mut smallest) = (Vec::new(), None);
+    for entry in &config.nodes {
+        match Route::to(entry.peers) {
+            Ok(route) => smallest = smallest.into_iter().chain([route.packet_max]).min(),
+            Err(error) => findings.push(
+                Warning
+                    .of("route", format!("cannot send to n{} at {}: {error}", entry.id, entry.peers))
+                    .todo("Check its address, and `ip route`."),
+            ),
+        }
+    }
+    findings.extend(smallest.map(|payload| {
+        let what = format!("routes to the nodes carry datagrams of {payload} bytes");
+        // Nodes adapt to the paths between them. They do not know those of clients.
+        if payload >= config.packet_max().min(BASE_PACKET_MAX) {
+            return Severity::Ok.of("MTU", what);
+        }
+        Warning.of("MTU", what).todo(format!("Set `limits.packet_max = {payload}` on nodes and clients."))
+    }));
+    findings
+}
+
+/// Checks the system's limits for socket buffers. Returns `None` if the system hides them.
+fn buffers(config: &ClusterConfig) -> Option<Finding> {
+    let [receive, send] = hovercraft_platform::network::buffer_limits()?;
+    let sizes = BufferSizes {
+        receive_wanted: config.limits.receive_buffer,
+        receive,
+        send_wanted: SocketOptions::default().send_buffer,
+        send,
+    };
+    let enough = || Severity::Ok.of("buffers", "the system permits the configured sizes");
+    Some(sizes.advice().map_or_else(enough, |advice| Advice.of("buffers", advice)))
+}

@@ -1,0 +1,64 @@
+//! The checks of the start of a node, for `doctor --before-start`.
+
+use std::net::TcpListener;
+
+use hovercraft_config::ClusterConfig;
+use hovercraft_control::node;
+use hovercraft_core::NodeId;
+use hovercraft_runtime::node::StartError;
+
+use crate::any_app::AnyApp;
+use crate::catalog::catalog;
+use crate::health::Finding;
+use crate::health::Severity::{self, Critical, Warning};
+
+/// Runs the startup checks for each of `nodes`, without starting them. `app` names their service;
+/// with `None`, any service of this program may be used.
+pub(super) fn check(config: &ClusterConfig, nodes: &[NodeId], app: Option<&str>) -> Vec<Finding> {
+    if nodes.is_empty() {
+        let finding = Critical.of("ports", "no node has an address of this machine, so no start was checked");
+        return vec![finding.todo("Compare `nodes` with `ip addr`. Behind NAT, name the node with --id.")];
+    }
+    nodes.iter().flat_map(|node| of_node(config, *node, app)).collect()
+}
+
+fn of_node(config: &ClusterConfig, node: NodeId, app: Option<&str>) -> Vec<Finding> {
+    let mut config = config.clone();
+    if let Some(app) = catalog().find_app(app.unwrap_or_default()) {
+        (app.configure)(&mut config);
+    }
+    let (mut state, errors) = node::rehearse(&config, node);
+    let mut findings: Vec<Finding> = errors.iter().map(|error| of_error(node, error)).collect();
+    let loaded = AnyApp::first_to_load(catalog().apps_named(app), &config, node, &mut state);
+    if let Err(error) = &loaded {
+        findings.push(Critical.of("service", format!("{node} cannot start: {error}")));
+    }
+    if let Some(what) = state.lost_data() {
+        let finding =
+            Warning.of("disk", format!("{node} cannot read {what}, and would not vote until it has fetched that"));
+        findings.push(finding.todo("Make sure that a member with intact data runs, or restore a backup."));
+    }
+    // A node starts without this port, but the others then notice its end only by its silence.
+    let watched = config.entry(node).map(|entry| entry.local(entry.peers));
+    if let Some((at, error)) = watched.and_then(|at| Some((at, TcpListener::bind(at).err()?))) {
+        let finding = Warning.of("ports", format!("{node} cannot listen for TCP connections at {at}: {error}"));
+        findings.push(finding.todo("Find the program with `ss -tulnp`, or choose another port."));
+    }
+    if findings.is_empty() {
+        findings.push(Severity::Ok.of("start", format!("{node} can use its key, its ports and its data")));
+    }
+    findings.extend(loaded.iter().flat_map(|(app, _)| (app.examine)()));
+    findings
+}
+
+fn of_error(node: NodeId, error: &StartError) -> Finding {
+    let check = match error {
+        StartError::Key(error) => return Critical.of("keys", error),
+        StartError::Config(_) => "configuration",
+        StartError::Storage(_) => "disk",
+        StartError::Bind(_) | StartError::Metrics(_) => "ports",
+        StartError::Join { .. } | StartError::Sender { .. } => "multicast",
+        _ => "start",
+    };
+    Critical.of(check, format!("{node} cannot start: {error}"))
+}

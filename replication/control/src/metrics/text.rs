@@ -1,0 +1,196 @@
+//! Conversion of status reports into the text format of Prometheus.
+
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+
+use hovercraft_core::node::{Histogram, StatusReport};
+use hovercraft_multicast::RoleStatus;
+
+use super::gauges::{NodeGauges, PeerGauges};
+use super::reference::{MICROSECONDS, REFERENCE};
+
+/// Returns the metrics of a node's report.
+pub(super) fn of_node(report: &StatusReport) -> String {
+    let mut families = Families::new([("group", report.group.to_string()), ("node", report.node.to_string())]);
+    let own = NodeGauges {
+        term: report.term,
+        is_leader: u64::from(matches!(report.role.as_str(), "leader" | "unreplicated")),
+        has_leader: u64::from(report.leader != 0 || report.role == "unreplicated"),
+        is_ready: report.unready().is_none().into(),
+        is_serving: report.is_serving.into(),
+        overloaded: report.is_overloaded.into(),
+        socket_wait_us: report.waits.socket_us.into(),
+        disk_wait_us: report.waits.disk_us.into(),
+        service_wait_us: report.waits.service_us.into(),
+        is_voter: report.voters.contains(&report.node).into(),
+        voters: report.voters.len() as u64,
+        halted_index: report.halted.unwrap_or(0),
+        log_first_index: report.first,
+        log_last_index: report.last,
+        log_commit_index: report.commit,
+        log_applied_index: report.applied,
+        quota_bytes: report.quota.map_or(0, |quota| quota.bytes),
+        quota_used_bytes: report.quota.map_or(0, |quota| quota.used),
+        missing_room_bytes: report.missing_room.as_ref().map_or(0, |missing| missing.bytes),
+        diverged: report.diverged_at.or(report.disputed_at).is_some().into(),
+        clock_refused: report.refuses_clock().into(),
+        program_version: report.program_version.into(),
+        version_in_force: report.version_in_force.into(),
+        upgrade_held: report.is_upgrade_held.into(),
+        upgrade_waiting: report.upgrade_waits.is_some().into(),
+        unordered_requests: report.unordered,
+        membership_epoch: report.epoch,
+    };
+    for (name, value) in own.iter() {
+        families.add(&format!("node.{name}"), value);
+    }
+    for peer in &report.peers {
+        let gauges = PeerGauges { matched_index: peer.matched, applied_index: peer.applied };
+        for (name, value) in gauges.iter() {
+            families.add(&format!("peer.{name}.{}", peer.node), value);
+        }
+    }
+    for counter in &report.counters {
+        families.add(&counter.name, counter.value);
+    }
+    for histogram in &report.histograms {
+        families.add_histogram(histogram);
+    }
+    families.render()
+}
+
+/// Returns the status of a gateway, router or aggregator as metrics in the text format of
+/// Prometheus.
+pub(super) fn of_role(status: &RoleStatus) -> String {
+    let mut families = Families::new([("group", status.group.to_string()), ("role", status.role.clone())]);
+    for value in status.counters.iter().chain(&status.gauges) {
+        families.add(&value.name, value.value);
+    }
+    families.render()
+}
+
+/// Samples grouped by metric, because the format requires all samples of a metric to be adjacent.
+struct Families {
+    /// The Prometheus labels that every sample carries, already formatted as `name="value"` pairs
+    /// with commas.
+    common: String,
+    /// For each metric, the text of its sample lines after the name.
+    samples: BTreeMap<&'static str, Vec<String>>,
+}
+
+impl Families {
+    fn new(labels: [(&str, String); 2]) -> Self {
+        let common = labels.map(|(name, value)| format!("{name}=\"{}\"", escape(&value))).join(",");
+        Self { common, samples: BTreeMap::new() }
+    }
+
+    /// Adds a value whose name in the report is `part.name` or `part.name.label`. Values that this
+    /// version does not export are left out.
+    fn add(&mut self, name: &str, value: u64) {
+        let Some((labels, samples)) = self.series(name) else { return };
+        let value = if name.ends_with(MICROSECONDS) { (value as f64 / 1e6).to_string() } else { value.to_string() };
+        samples.push(format!("{{{labels}}} {value}"));
+    }
+
+    fn add_histogram(&mut self, histogram: &Histogram) {
+        let Some((labels, samples)) = self.series(&histogram.name) else { return };
+        for (bound, count) in histogram.cumulative() {
+            samples.push(format!("_bucket{{{labels},le=\"{}\"}} {count}", bound.as_micros() as f64 / 1e6));
+        }
+        samples.push(format!("_bucket{{{labels},le=\"+Inf\"}} {}", histogram.count()));
+        samples.push(format!("_sum{{{labels}}} {}", histogram.sum_ns / 1e9));
+        samples.push(format!("_count{{{labels}}} {}", histogram.count()));
+    }
+
+    /// Maps the name of a value in a status report to its Prometheus metric. Returns the labels for
+    /// the value, and the metric's list of sample lines. `None` for an unknown name.
+    fn series(&mut self, name: &str) -> Option<(String, &mut Vec<String>)> {
+        let label_at = name.match_indices('.').nth(1).map(|(at, _)| at);
+        let (name, label) = label_at.map_or((name, ""), |at| (&name[..at], &name[at + 1..]));
+        let series = REFERENCE.series.get(name)?;
+        let (metric, about) = REFERENCE.metrics.get_key_value(&series.metric)?;
+        let mut labels = self.common.clone();
+        // Writing to a string cannot fail.
+        if let Some(name) = about.label {
+            _ = write!(labels, ",{name}=\"{}\"", escape(label));
+        }
+        if !series.reason.is_empty() {
+            _ = write!(labels, ",reason=\"{}\"", series.reason);
+        }
+        Some((labels, self.samples.entry(metric).or_default()))
+    }
+
+    fn render(&self) -> String {
+        let mut text = String::new();
+        for (name, samples) in &self.samples {
+            let metric = &REFERENCE.metrics[*name];
+            _ = writeln!(text, "# HELP {name} {}", metric.help().replace('\\', "\\\\"));
+            _ = writeln!(text, "# TYPE {name} {}", metric.kind.name());
+            for sample in samples {
+                _ = writeln!(text, "{name}{sample}");
+            }
+        }
+        text
+    }
+}
+
+fn escape(value: &str) -> String {
+    value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use hovercraft_core::node::{CounterValue, PeerStatus};
+
+    #[test]
+    fn the_report_of_a_node_becomes_metrics() {
+        let counter = |name: &str, value| CounterValue { name: name.to_owned(), value };
+        let report = StatusReport {
+            node: 2,
+            group: 7,
+            term: 5,
+            role: "leader".to_owned(),
+            peers: vec![PeerStatus { node: 3, matched: 9, ..PeerStatus::default() }],
+            counters: vec![
+                counter("socket.received_datagrams.requests", 4),
+                counter("node.requests_refused_full", 3),
+                counter("socket.received_datagrams.peers", 6),
+                counter("disk.batches_waiting", 1),
+                counter("node.of_another_version", 1),
+                counter("socket.received_bytes.requests", 1),
+            ],
+            ..StatusReport::default()
+        };
+        let text = of_node(&report);
+        for part in [
+            "# HELP hovercraft_node_term Current term of the node.\n\
+             # TYPE hovercraft_node_term gauge\n\
+             hovercraft_node_term{group=\"7\",node=\"2\"} 5\n",
+            "hovercraft_peer_matched_index{group=\"7\",node=\"2\",peer=\"3\"} 9\n",
+            "# TYPE hovercraft_socket_received_datagrams_total counter\n\
+             hovercraft_socket_received_datagrams_total{group=\"7\",node=\"2\",socket=\"requests\"} 4\n\
+             hovercraft_socket_received_datagrams_total{group=\"7\",node=\"2\",socket=\"peers\"} 6\n",
+            "hovercraft_node_requests_refused_total{group=\"7\",node=\"2\",reason=\"full\"} 3\n",
+            "# TYPE hovercraft_disk_batches_waiting gauge\n",
+            "hovercraft_node_is_leader{group=\"7\",node=\"2\"} 1\n",
+        ] {
+            assert!(text.contains(part), "{part} in\n{text}");
+        }
+        assert!(!text.contains("another_version") && !text.contains("received_bytes"), "{text}");
+    }
+
+    #[test]
+    fn the_end_of_a_name_becomes_a_label_and_label_values_are_escaped() {
+        let value = |name: &str| CounterValue { name: name.to_owned(), value: 1 };
+        let status = RoleStatus {
+            role: "a\"b\\c\nd".to_owned(),
+            counters: vec![value("socket.received_datagrams.127.0.0.1:7400")],
+            ..RoleStatus::default()
+        };
+        let text = of_role(&status);
+        let sample = "hovercraft_socket_received_datagrams_total\
+             {group=\"0\",role=\"a\\\"b\\\\c\\nd\",socket=\"127.0.0.1:7400\"} 1";
+        assert_eq!(text.lines().last(), Some(sample));
+    }
+}

@@ -1,0 +1,173 @@
+//! Counter totals of all cores in a world, including those that have ended.
+
+use std::collections::BTreeMap;
+
+use hovercraft_core::Node;
+use hovercraft_core::applier::Applier;
+use hovercraft_multicast::aggregator::Counters;
+use r2p2::client::ClientCounters;
+use r2p2_seal::ProtectorCounters;
+
+use crate::twin::Twin;
+
+/// Counters by name.
+pub type CounterTotals = BTreeMap<&'static str, u64>;
+
+/// Names of the counters for the actions of simulated operators.
+const OPERATOR_COUNTERS: [&str; 7] = [
+    "operator_commands",
+    "nodes_stopped_by_recipes",
+    "backups_checked",
+    "clusters_restored",
+    "restores_crashed",
+    "nodes_left_behind",
+    "key_steps",
+];
+
+/// Names of the counters for events during the startup of nodes.
+const START_COUNTERS: [&str; 6] = [
+    "launches_crashed",
+    "starts_with_stale_store",
+    "stale_stores_set_aside",
+    "clusters_founded",
+    "stores_broken",
+    "restarts_for_damage",
+];
+
+/// Names of the counters of rare faults, and of the situations that they cause.
+const RARE_COUNTERS: [&str; 12] = [
+    "late_commands",
+    "volumes_returned",
+    "feedback_refused",
+    "restarts_for_space",
+    "disks_freed_by_operator",
+    "outages",
+    "slow_starts",
+    "power_losses",
+    "votes_lost",
+    "replies_held_back",
+    "leaders_with_shorter_log",
+    "leaders_with_much_shorter_log",
+];
+
+/// Names of the counters of upgrades.
+const PROGRAM_COUNTERS: [&str; 2] = ["programs_replaced", "programs_refused"];
+
+/// The world's own counters, such as that of replaced programs, plus the summed counters of the nodes
+/// and aggregators that have ended.
+#[derive(Debug)]
+pub struct Tally {
+    totals: CounterTotals,
+}
+
+impl Tally {
+    /// Creates a tally in which the world's own counters are 0, so that every report names them.
+    pub(crate) fn new() -> Self {
+        let names = [&OPERATOR_COUNTERS[..], &START_COUNTERS, &RARE_COUNTERS, &PROGRAM_COUNTERS].concat();
+        Self { totals: names.into_iter().map(|name| (name, 0)).collect() }
+    }
+
+    /// Adds one to one of the world's own counters.
+    pub fn count(&mut self, name: &'static str) {
+        *self.totals.entry(name).or_default() += 1;
+    }
+
+    /// Returns how often [`count`](Self::count) was called with `name`.
+    pub fn counted(&self, name: &str) -> u64 {
+        self.totals.get(name).copied().unwrap_or(0)
+    }
+
+    pub(crate) fn totals(&self) -> &CounterTotals {
+        &self.totals
+    }
+
+    /// Returns the totals, so that a process that ends can add its counters.
+    pub(crate) fn totals_mut(&mut self) -> &mut CounterTotals {
+        &mut self.totals
+    }
+}
+
+/// Adds the most useful counters of a client, with names that start with `client_`.
+pub(crate) fn add_client(totals: &mut CounterTotals, counters: &ClientCounters) {
+    for (name, count) in [
+        ("client_timeouts", counters.timeouts),
+        ("client_responses_late", counters.responses_late),
+        ("client_bundles_sent", counters.bundles_sent),
+        ("client_retransmissions_deferred", counters.retransmissions_deferred),
+        ("client_bundled", counters.bundled),
+        ("client_sessions_opened", counters.sessions_opened),
+        ("client_sessions_expired", counters.sessions_expired),
+        ("client_completed_unknown", counters.completed_unknown),
+        ("client_completed_expired", counters.completed_expired),
+        ("client_completed_too_large", counters.completed_too_large),
+        ("client_completed_reply_gone", counters.completed_reply_gone),
+        ("client_completed_not_executed", counters.completed_not_executed),
+    ] {
+        *totals.entry(name).or_default() += count;
+    }
+}
+
+/// Adds the counters of an aggregator that show how it was used. The aggregator has more counters
+/// for a closer look.
+pub(crate) fn add_aggregator(totals: &mut CounterTotals, counters: &Counters) {
+    for (name, count) in [
+        ("aggregator_acks_counted", counters.acks_counted),
+        ("aggregator_acks_other_arm", counters.acks_ignored_other_arm),
+        ("aggregator_acks_other_epoch", counters.acks_ignored_other_epoch),
+        ("aggregator_acks_early", counters.acks_early),
+        ("aggregator_acks_beyond_log", counters.acks_ignored_without_append),
+        ("aggregator_arms_stale", counters.arms_refused_stale),
+        ("aggregator_commits", counters.commits_announced),
+        ("aggregator_changes", counters.changes_forwarded),
+    ] {
+        *totals.entry(name).or_default() += count;
+    }
+}
+
+/// Adds a packet protector's counts of opened packets, refused packets and answered challenges,
+/// with names that start with `protector_`.
+pub(crate) fn add_protector(totals: &mut CounterTotals, counters: &ProtectorCounters) {
+    for (name, count) in [
+        ("protector_opened", counters.packets_opened),
+        ("protector_refused_copies", counters.packets_refused_copies),
+        ("protector_refused_forged", counters.packets_refused_forged),
+        ("protector_refused_other_receiver", counters.packets_refused_other_receiver),
+        ("protector_refused_unknown_key", counters.packets_refused_unknown_key),
+        ("protector_challenges_answered", counters.challenges_answered),
+    ] {
+        *totals.entry(name).or_default() += count;
+    }
+}
+
+/// Adds the counters of a node, and the most useful ones of its applier and session table.
+pub(crate) fn add_node(totals: &mut CounterTotals, node: &Node, applier: &Applier, twin: Option<&Twin>) {
+    let sessions = applier.sessions().counters();
+    let applier = applier.counters();
+    let more = [
+        ("writes_applied", applier.writes_applied),
+        ("writes_over_quota", applier.writes_over_quota),
+        ("requests_on_workers", twin.map_or(0, |twin| twin.applier().counters().requests_on_workers)),
+        ("queries", applier.reads_executed),
+        ("duplicates_at_apply", applier.duplicate_writes),
+        ("expired_at_apply", applier.entries_ignored_session_expired),
+        ("below_window_at_apply", applier.entries_ignored_below_window),
+        ("above_window_at_apply", applier.entries_ignored_above_window),
+        ("sessions_opened", applier.sessions_opened),
+        ("sessions_expired", sessions.expired),
+        ("sessions_evicted", sessions.evicted),
+        ("replies_evicted", sessions.replies_evicted),
+        ("answered_from_cache", applier.retransmissions_answered),
+        ("replies_gone", applier.replies_gone),
+        ("replies_sent", applier.replies_sent),
+        ("drops_sent", applier.drops_sent),
+        ("timers_fired", applier.timers_fired),
+        ("messages_sent", applier.messages_sent),
+        ("messages_retransmitted", applier.messages_retransmitted),
+        ("message_probes_sent", applier.message_probes_sent),
+        ("messages_dropped", applier.messages_dropped),
+        ("messages_too_long", applier.messages_too_long),
+    ];
+    for (name, count) in node.counters().iter().chain(more) {
+        *totals.entry(name).or_default() += count;
+    }
+}

@@ -1,0 +1,134 @@
+//! Virtual time, and the events that are scheduled in it.
+
+use std::time::Duration;
+
+use hovercraft_core::MemberId;
+use r2p2::Instant;
+
+use super::timer::WakeUp;
+use crate::flight::Party;
+use crate::schedule::Schedule;
+use crate::world::datagram::Datagram;
+
+/// Something that happens at a later time.
+#[derive(Debug)]
+pub(crate) enum ScheduledEvent {
+    /// A datagram has crossed the network and reaches the receiver's link.
+    Arrive(Datagram),
+    /// A datagram reaches its receiver.
+    Deliver(Datagram),
+    /// A node has finished processing a datagram.
+    Read { node: u16, generation: u64 },
+    /// The alarm of a party may be due.
+    WakeUp { party: Party, number: u64 },
+    /// The operating system tells a process that the process of a member has ended.
+    ProcessExit { to: u16, process: u64, member: MemberId, boot_id: u64 },
+    /// The disk or the snapshot store of a node has finished work for the process with this number.
+    Stored { id: u16, process: u64, notice: Notice },
+    /// A timer of the process that is starting on host `id` may be due.
+    Start { id: u16 },
+    /// The slow service of node `id` reports its progress to the node.
+    Applied { id: u16 },
+}
+
+/// A completion signal that a node gets from its own disk or snapshot store.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Notice {
+    /// The disk has finished a sync.
+    Synced,
+    /// The snapshot store has finished a job.
+    SnapshotStoreDone,
+}
+
+/// Maximum number of events at one instant. More events mean that some core keeps asking for an
+/// immediate wake-up, so that time never advances.
+const EVENTS_PER_INSTANT_MAX: u64 = 100_000;
+
+/// The time of a world, and its future events.
+#[derive(Debug, Default)]
+pub(crate) struct EventQueue {
+    now: Instant,
+    events: Schedule<ScheduledEvent>,
+    /// Number of events taken at the current instant.
+    events_now: u64,
+}
+
+impl EventQueue {
+    pub(crate) fn now(&self) -> Instant {
+        self.now
+    }
+
+    /// Schedules an event for the time `at`, or for now if that time has passed.
+    pub(crate) fn schedule(&mut self, at: Instant, event: ScheduledEvent) {
+        self.events.push(at.max(self.now), event);
+    }
+
+    pub(crate) fn schedule_after(&mut self, wait: Duration, event: ScheduledEvent) {
+        self.events.push(self.now + wait, event);
+    }
+
+    /// Schedules the event that the timer of `party` has asked for, if any.
+    pub(crate) fn schedule_wake_up(&mut self, party: Party, wake_up: Option<WakeUp>) {
+        if let Some(WakeUp { at, number }) = wake_up {
+            self.schedule(at, ScheduledEvent::WakeUp { party, number });
+        }
+    }
+
+    /// Advances to the next event and returns it. If none is due until `end`, advances to `end`.
+    ///
+    /// # Panics
+    /// If the time has not advanced for [`EVENTS_PER_INSTANT_MAX`] events.
+    pub(crate) fn advance(&mut self, end: Instant) -> Option<ScheduledEvent> {
+        let Some((at, event)) = self.events.pop_until(end) else {
+            self.now = end;
+            return None;
+        };
+        self.events_now = if at == self.now { self.events_now + 1 } else { 0 };
+        assert!(self.events_now < EVENTS_PER_INSTANT_MAX, "virtual time does not advance; last event: {event:?}");
+        self.now = at;
+        Some(event)
+    }
+
+    /// Makes the present work of all disks, snapshot stores and services end now.
+    pub(crate) fn end_hangs(&mut self) {
+        use ScheduledEvent::{Applied, Stored};
+        self.events.bring_forward(self.now, |event| matches!(event, Stored { .. } | Applied { .. }));
+    }
+
+    /// Returns when the last datagram or exit notice arrives that is on its way now.
+    pub(crate) fn last_arrival(&self) -> Instant {
+        use ScheduledEvent::{Arrive, Deliver, ProcessExit};
+        let arrivals =
+            self.events.iter().filter(|(_, event)| matches!(event, Arrive(_) | Deliver(_) | ProcessExit { .. }));
+        arrivals.map(|(at, _)| at).max().unwrap_or(self.now)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const END: Instant = Instant::from_nanos(100);
+
+    #[test]
+    fn only_work_is_brought_forward() {
+        let mut event_queue = EventQueue::default();
+        event_queue.schedule_wake_up(Party::Gateway, Some(WakeUp { at: Instant::from_nanos(200), number: 1 }));
+        event_queue.schedule_after(Duration::from_nanos(300), ScheduledEvent::Applied { id: 1 });
+        assert!(event_queue.advance(END).is_none());
+        event_queue.end_hangs();
+        assert!(matches!(event_queue.advance(END), Some(ScheduledEvent::Applied { id: 1 })));
+        assert!(event_queue.advance(END).is_none());
+        assert_eq!((event_queue.now(), event_queue.last_arrival()), (END, END));
+    }
+
+    #[test]
+    #[should_panic(expected = "virtual time does not advance")]
+    fn endless_events_at_one_instant_are_found() {
+        let mut event_queue = EventQueue::default();
+        for _ in 0..EVENTS_PER_INSTANT_MAX {
+            event_queue.schedule(Instant::ZERO, ScheduledEvent::Applied { id: 1 });
+            event_queue.advance(END);
+        }
+    }
+}
