@@ -49,7 +49,9 @@ fn mutated_files_cause_no_panic() {
         trusted_backup(rng, &config, backup.as_ref(), &directory);
         fs::remove_dir_all(directory).unwrap();
     });
-    assert!(loaded > 0, "some changed records pass their checksums");
+    if prerequisites::is_full_sweep() {
+        assert!(loaded > 0, "some changed records pass their checksums");
+    }
 }
 
 /// Changes one record of the journal. Returns whether the store has accepted a change.
