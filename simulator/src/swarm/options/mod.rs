@@ -160,10 +160,11 @@ impl Options {
         if options.has_frontend() && draw.chance("large at the front", 0.5) {
             options.workload.large = 0.3;
         }
+        let has_disks = options.disks.is_durable();
         options.set_mode(options.cluster.mode);
         options.prepare_restarts_and_upgrade(draw);
         options.favour_service_faults();
-        options.favour_snapshots(draw);
+        options.favour_snapshots(draw, has_disks);
         options.prepare_repairs(draw);
         options
     }
@@ -207,21 +208,21 @@ impl Options {
         }
     }
 
-    /// Shortens the log in runs whose faults should meet snapshot transfers.
-    fn favour_snapshots(&mut self, draw: Draw) {
+    /// Shortens the log in runs whose faults should meet snapshot transfers. `has_disks` is what the
+    /// seed has generated, so that the result does not depend on the mode.
+    fn favour_snapshots(&mut self, draw: Draw, has_disks: bool) {
         let has_service_faults = self.panics() || self.damages_state();
         if self.network.stragglers && !has_service_faults && draw.chance("late snapshots", 0.4) {
             // A follower then needs a snapshot while its Appends are held back.
             self.limits.shorten_log(RETAINED_MAX);
         }
 
-        let is_durable = self.disks.is_durable();
-        let at_snapshots = draw.chance("tails at snapshots", if is_durable { 0.8 } else { 0.5 });
+        let at_snapshots = draw.chance("tails at snapshots", if has_disks { 0.8 } else { 0.5 });
         if self.partitions.tails && !has_service_faults && at_snapshots {
             // The former leader then receives a snapshot that ends within its divergent tail.
             self.limits.shorten_log(RETAINED_MAX);
             self.limits.snapshot_after = 10;
-            if is_durable && draw.chance("tail alone", 0.5) {
+            if has_disks && draw.chance("tail alone", 0.5) {
                 self.partitions.tail_alone = self.cluster.tick * 70;
                 self.schedule.fault_time += self.partitions.tail_alone;
             }
