@@ -28,6 +28,12 @@ fn said(cluster: &Nodes, command: &[&str]) -> String {
     finished.stdout + &finished.stderr
 }
 
+/// Counts the nodes that wait for `reason`, or for the same reason as another node.
+fn waiting(cluster: &Nodes, reason: &str) -> usize {
+    let status = said(cluster, &["status"]);
+    status.matches(reason).count() + status.matches("for the same reason as").count()
+}
+
 const ADVICE: &str = "has never run, begin it with `hovercraft cluster init`";
 
 #[test]
@@ -35,7 +41,7 @@ fn nodes_without_data_wait_and_say_so_until_an_operator_begins_a_cluster() {
     let mut cluster = Nodes::new(unicast_config(3)).without_init();
     for _ in 0..2 {
         cluster.start_each(1..=3);
-        until("all nodes wait", || said(&cluster, &["status"]).matches(ADVICE).count() == 3);
+        until("all nodes wait", || waiting(&cluster, ADVICE) == 3);
         until("the log has the advice", || cluster.log(1).contains(ADVICE));
         assert!(said(&cluster, &["doctor", "--json", "--watch", "0.1"]).contains(ADVICE));
         assert!(cluster.cluster(&["wait", "--timeout", "2"]).bad(1).contains("cluster init"));
@@ -52,7 +58,7 @@ fn nodes_without_data_wait_and_say_so_until_an_operator_begins_a_cluster() {
 fn an_operator_begins_a_cluster_without_a_lost_node() {
     let mut cluster = Nodes::new(unicast_config(3));
     cluster.start_each(2..=3);
-    until("both nodes wait", || said(&cluster, &["status"]).matches(ADVICE).count() == 2);
+    until("both nodes wait", || waiting(&cluster, ADVICE) == 2);
     assert!(cluster.init(&["--timeout", "2"]).bad(1).contains("do not answer, so nothing was changed: n1."));
     assert!(cluster.init(&["--without", "1,2"]).bad(1).contains("no majority"));
     cluster.init(&["--without", "1"]).good();
@@ -79,7 +85,7 @@ fn nodes_that_lose_their_disks_while_the_others_pause_return_with_unchanged_opti
         std::fs::remove_dir_all(scratch.path(&format!("data/node-{id}"))).expect("the node has had data");
         cluster.start(id);
     }
-    until("both nodes wait", || said(&cluster, &["status"]).matches("no node with data answers").count() == 2);
+    until("both nodes wait", || waiting(&cluster, "no node with data answers") == 2);
     assert!(cluster.init(&["--timeout", "1"]).bad(1).contains("n1"));
     [1, 4, 5].into_iter().for_each(|id| cluster.signal(id, libc::SIGCONT));
     cluster.cluster(&["wait"]).good();

@@ -37,7 +37,12 @@ pub(crate) fn outage(reports: &[&StatusReport], silent: &[u32]) -> Option<Findin
         all => format!("the cluster does not serve: {intact} of {all} voters answer with their data"),
     };
     let mut lines = vec![summary];
-    lines.extend(reports.iter().map(|report| describe(report)));
+    for report in reports {
+        lines.push(match first_with_same_wait(reports, report) {
+            Some(first) => format!("n{} is not ready, for the same reason as n{first}", report.node),
+            None => describe(report),
+        });
+    }
     lines.extend(silent.iter().map(|id| format!("n{id} does not answer\n  {START_IT}")));
 
     let finding = Severity::Critical.of(NOT_SERVING, lines.join("\n"));
@@ -45,6 +50,9 @@ pub(crate) fn outage(reports: &[&StatusReport], silent: &[u32]) -> Option<Findin
         finding.todo(remedy_without_majority(reports, voters))
     } else if !voters.is_empty() && reports.iter().all(|report| report.leader == 0) {
         finding.todo("Read the logs, and check that the nodes reach each other by UDP at their peer addresses.")
+    } else if reports.iter().all(|report| report.is_waiting()) {
+        // The reason for which a node waits includes the remedy.
+        finding
     } else {
         finding.todo("Read the logs of the nodes.")
     })
@@ -58,6 +66,16 @@ fn serves(reports: &[&StatusReport]) -> bool {
         Some(leader) => leader.is_serving,
         None => reports.iter().any(|report| report.is_serving),
     }
+}
+
+/// Returns an earlier node that waits for the same reason as the node of `report`. Such a reason is
+/// several sentences long, and before `cluster init` all nodes have the same one.
+fn first_with_same_wait(reports: &[&StatusReport], report: &StatusReport) -> Option<u32> {
+    if !report.is_waiting() {
+        return None;
+    }
+    let first = reports.iter().find(|other| other.is_waiting() && other.unready() == report.unready())?;
+    if first.node == report.node { None } else { Some(first.node) }
 }
 
 /// Returns what a node reports, and the remedy if it concerns only this node.
@@ -97,7 +115,7 @@ fn remedy_without_majority(reports: &[&StatusReport], voters: &[u32]) -> String 
     let has_state = |report: &StatusReport| !report.is_waiting() && report.damage.is_none_or(|lost| !lost.is_state);
     let survivors = || reports.iter().filter(|report| has_state(report));
     let readable = |report: &StatusReport| report.damage.map_or(report.last, |lost| lost.index.saturating_sub(1));
-    let last_resort = match survivors().max_by_key(|report| readable(report)) {
+    let last_resort = match survivors().max_by_key(|report| (readable(report), voters.contains(&report.node))) {
         Some(best) => format!(
             "{RESTORE}, or run `hovercraft cluster recover {}`, which loses all writes after entry {}",
             best.node,
@@ -145,6 +163,31 @@ mod tests {
 
         let one_down = outage(&[&without_state(1), &intact(2, 5)], &[3]).unwrap();
         assert!(one_down.todo.starts_with("Start the missing") && one_down.what.contains("n3 does not answer"));
+    }
+
+    #[test]
+    fn a_learner_is_recovered_only_if_it_has_more_than_the_voters() {
+        let remedy = |last| outage(&[&intact(1, 9), &intact(4, last)], &[2, 3]).unwrap().todo;
+        assert!(remedy(9).contains("cluster recover 1"));
+        assert!(remedy(10).contains("cluster recover 4"));
+    }
+
+    #[test]
+    fn a_shared_reason_to_wait_is_printed_once() {
+        let waiting = |node: u32, reason: &str| StatusReport {
+            node,
+            role: StatusReport::WAITING.into(),
+            not_ready: Some(reason.into()),
+            ..StatusReport::default()
+        };
+        let finding = outage(&[&waiting(1, "no data"), &waiting(2, "no leader"), &waiting(3, "no data")], &[]).unwrap();
+
+        let lines: Vec<&str> = finding.what.lines().skip(1).collect();
+        assert_eq!(
+            lines,
+            ["n1 is not ready: no data", "n2 is not ready: no leader", "n3 is not ready, for the same reason as n1"]
+        );
+        assert_eq!(finding.todo, "");
     }
 
     #[test]
