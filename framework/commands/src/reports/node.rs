@@ -36,12 +36,13 @@ const DROPS: [&str; 11] = [
 ];
 
 /// Whether the counter of this name counts refused or lost requests, replies or datagrams. Excludes
-/// two counters that also rise in normal operation.
+/// counters that also rise in normal operation.
 pub fn counts_drops(name: &str) -> bool {
     // Every new client is challenged once, and so is every scrape of the metrics. A restarted node is ignored
-    // until it has introduced itself.
-    let is_normal = ["protector.packets_refused_unproved", "node.peer_messages_ignored_no_peer_hello"].contains(&name);
-    DROPS.iter().any(|word| name.contains(word)) && !is_normal
+    // until it has introduced itself. A starting node refuses connections until it knows the members.
+    let normal =
+        ["protector.packets_refused_unproved", "node.peer_messages_ignored_no_peer_hello", "watch.connections_refused"];
+    DROPS.iter().any(|word| name.contains(word)) && !normal.contains(&name)
 }
 
 /// Formats how long work has recently waited on a node.
@@ -78,4 +79,15 @@ pub(crate) fn describe_quota(quota: QuotaStatus) -> String {
 
 pub(crate) fn quota_to_json(quota: QuotaStatus) -> Value {
     json!({ "used": quota.used, "quota": quota.bytes, "default": !quota.is_explicit })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refusals_of_a_normal_start_are_not_drops() {
+        assert!(!counts_drops("watch.connections_refused"));
+        assert!(counts_drops("protector.packets_refused_forged"));
+    }
 }

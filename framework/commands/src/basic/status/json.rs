@@ -11,8 +11,9 @@ use super::survey::{NoStatus, NodeReply, RoleReply, Survey};
 use crate::reports::{REPLIES, counter, members, quota_to_json};
 
 /// Describes the cluster. `nodes` has every process that was asked, and `members` has the membership
-/// with the state of each member. What no node has reported is `null` or an empty list.
-pub(super) fn all(config: &Path, survey: &Survey, roles: &[RoleReply]) -> Value {
+/// with the state of each member. What no node has reported is `null` or an empty list. `problem`
+/// says why the command fails, if it does.
+pub(super) fn all(config: &Path, survey: &Survey, roles: &[RoleReply], problem: Option<&str>) -> Value {
     let mut json = match survey.members() {
         Some(all) => {
             let mut json = membership(all);
@@ -33,6 +34,7 @@ pub(super) fn all(config: &Path, survey: &Survey, roles: &[RoleReply]) -> Value 
 
     json["config"] = json!(config);
     json["serving"] = survey.outage().is_none().into();
+    json["problem"] = problem.into();
     // The membership may still name a leader that has failed.
     json["leader"] = survey.leader().map(|leader| leader.0).into();
     json["nodes"] = survey.nodes().iter().map(node_to_json).collect();
@@ -180,7 +182,8 @@ mod tests {
 
     #[test]
     fn members_have_their_role_and_their_state() {
-        let json = all(Path::new("c.toml"), &survey(&[1], &[report(1, "leader", 0)]), &[]);
+        let json = all(Path::new("c.toml"), &survey(&[1], &[report(1, "leader", 0)]), &[], Some("no majority"));
+        assert_eq!(json["problem"], "no majority");
         assert_eq!(json["cluster"], "0000000000000007");
         assert_eq!(json["leader"], 1);
         assert_eq!(json["members"][0]["role"], "voter");
@@ -192,7 +195,7 @@ mod tests {
     #[test]
     fn the_fields_are_the_same_without_a_membership() {
         let fields = |running: &[StatusReport]| -> Vec<String> {
-            let json = all(Path::new("c.toml"), &survey(&[1], running), &[]);
+            let json = all(Path::new("c.toml"), &survey(&[1], running), &[], None);
             json.as_object().expect("the output is an object").keys().cloned().collect()
         };
         assert_eq!(fields(&[]), fields(&[report(1, "leader", 0)]));

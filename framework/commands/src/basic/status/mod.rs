@@ -36,14 +36,16 @@ use crate::place::find_config;
         commit, applied  indexes of the last committed and the last executed entry\n  \
         replies          replies sent by the node, and its share of all replies\n  \
         program          version of the service in the node's program\n  \
-        member           role in the membership; `awaited` if the node has to join again\n  \
+        member           role in the membership, or else `awaited` (has to join again), `removed`, `no` (has not \
+        joined) or `other cluster`\n  \
         address          address at which the node was asked\n\n\
     With --verbose:\n  \
         unordered        requests that were received but are not in the log yet\n  \
         pending          requests that the leader has not ordered yet\n  \
         missing          request bodies that the node has to fetch from others\n\n\
-    Exit code 1 if the cluster does not serve, if no leader answers, if the nodes belong to different clusters, or if \
-    they refuse the key.\n\n\
+    Exit code 1 if the cluster does not serve, if no leader with a majority answers, if the nodes belong to \
+    different clusters, or if the key may not operate the cluster. With --json, `problem` or `error` says which. A \
+    failed minority leaves the exit code at 0; `hovercraft cluster wait` succeeds only if all members are ready.\n\n\
     Examples:\n  \
         hovercraft status\n  \
         hovercraft status --verbose          also queues, all addresses, and the settings\n  \
@@ -63,7 +65,8 @@ pub(crate) struct Args {
     /// Print all counters, and not only those of dropped packets and requests.
     #[arg(long)]
     counters: bool,
-    /// Time limit for the reply of a node in seconds, at most 3600.
+    /// Time limit for the reply of a node in seconds, at most 3600. Members that the configuration
+    /// does not list are asked afterwards, with the same limit.
     #[arg(long, value_name = "SECONDS", default_value = "1", value_parser = crate::command::parse_timeout)]
     timeout: Duration,
 }
@@ -86,18 +89,18 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         return Err(Failure::new(error));
     }
 
+    let split = health::other_group(&config, survey.reports()).or_else(|| health::two_clusters(survey.reports()));
+    let problem = split.as_ref().map(|finding| finding.what.clone()).or_else(|| survey.problem());
     if args.json {
-        say(json::all(&path, &survey, &roles));
+        say(json::all(&path, &survey, &roles, problem.as_deref()));
     } else {
         say(text::all(&survey, &roles, Detail { verbose: args.verbose, counters: args.counters }));
     }
 
-    let split = health::other_group(&config, survey.reports()).or_else(|| health::two_clusters(survey.reports()));
     if let Some(finding) = &split {
         tell(format_args!("error: {}\n{}", finding.what, finding.todo));
     }
-    let is_healthy = survey.outage().is_none() && survey.leader().is_some() && split.is_none();
-    Ok(if is_healthy { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if problem.is_none() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 /// Asks the nodes and the network roles at the same time, so that they share the time limit.

@@ -7,8 +7,8 @@ use hovercraft_config::ClientOptions;
 use hovercraft_control::admin::{Operator, OperatorError, StatusError};
 use hovercraft_core::admin::MembersReport;
 use hovercraft_core::membership::MemberRole;
-use hovercraft_core::node::StatusReport;
-use hovercraft_core::{MemberId, NodeId};
+use hovercraft_core::node::{PeerStatus, StatusReport};
+use hovercraft_core::{ClusterId, MemberId, Membership, NodeId};
 use hovercraft_multicast::RoleStatus;
 use r2p2::Address;
 
@@ -51,7 +51,9 @@ pub(super) enum Standing {
     Member(MemberId, MemberRole),
     /// The node has lost its state, and has to join again.
     Awaited,
-    /// The node was removed, has not joined yet, or is not the incarnation that is the member.
+    /// The node was a member until it was removed.
+    Removed,
+    /// The node has not joined yet, or is not the incarnation that is the member.
     NoMember,
     /// The node belongs to another group or cluster.
     Foreign,
@@ -124,6 +126,17 @@ impl Survey {
         self.nodes.iter().filter_map(|node| node.status.as_ref().ok())
     }
 
+    /// The reports without those of other clusters, whose terms and leaders say nothing about this one.
+    pub(super) fn own_reports(&self) -> impl Iterator<Item = &StatusReport> {
+        self.reports().filter(move |report| !self.is_foreign(report))
+    }
+
+    fn is_foreign(&self, report: &StatusReport) -> bool {
+        let Some(members) = self.members() else { return false };
+        let belongs = report.group == members.group.0 && ClusterId(report.cluster).agrees_with(members.cluster);
+        !belongs && !members.is_unreplicated()
+    }
+
     pub(super) fn members(&self) -> Option<&MembersReport> {
         self.overview.as_ref().map(Overview::members)
     }
@@ -142,14 +155,19 @@ impl Survey {
 
     /// Returns the node that reports itself as the leader.
     pub(super) fn leader(&self) -> Option<NodeId> {
-        leader_of(self.reports()).map(NodeId)
+        leader_of(self.own_reports()).map(NodeId)
+    }
+
+    /// Returns the report of the leader. Unreplicated nodes have no leader.
+    pub(super) fn leader_report(&self) -> Option<&StatusReport> {
+        self.own_reports().filter(|report| report.role == "leader").max_by_key(|report| report.term)
     }
 
     pub(super) fn standing(&self, node: &NodeReply) -> Standing {
         let Some(overview) = self.overview.as_ref().filter(|overview| !overview.members().is_unreplicated()) else {
             return Standing::Unknown;
         };
-        if node.status.is_ok() && overview.status(node.id).is_none() {
+        if node.status.as_ref().is_ok_and(|report| self.is_foreign(report)) {
             return Standing::Foreign;
         }
 
@@ -158,6 +176,7 @@ impl Survey {
             (Some((id, _)), Ok(report)) if self.report_of(id) != Some(report) => Standing::NoMember,
             (Some((id, member)), _) => Standing::Member(id, member.role),
             (None, _) if membership.awaited.contains(&node.id) => Standing::Awaited,
+            (None, _) if membership.removed.contains_key(&node.id) => Standing::Removed,
             (None, _) => Standing::NoMember,
         }
     }
@@ -174,9 +193,37 @@ impl Survey {
 
     /// Returns a finding if the cluster does not serve.
     pub(super) fn outage(&self) -> Option<Finding> {
-        let silent = self.nodes.iter().filter(|node| node.status.is_err());
+        // The outage advises starting each silent node, but a removed one would only exit again.
+        let silent = self.nodes.iter().filter(|node| node.status.is_err() && self.standing(node) != Standing::Removed);
         let silent: Vec<u32> = silent.map(|node| node.id.into()).collect();
-        health::outage(&Vec::from_iter(self.reports()), &silent)
+        health::outage(&Vec::from_iter(self.own_reports()), &silent)
+    }
+
+    /// Returns why the cluster may be unable to commit, even if its nodes report that it serves.
+    pub(super) fn leader_problem(&self) -> Option<&'static str> {
+        if self.leader().is_none() {
+            return Some("the nodes follow a leader that has not answered");
+        }
+
+        // A leader reports that it serves until a timeout makes it step down. A voter that it hears
+        // counts as running, because that voter may be unreachable only from this machine.
+        let leader = self.leader_report()?;
+        let is_running = |id: MemberId| {
+            let peer = leader.peers.iter().find(|peer| peer.node == u32::from(id.node()));
+            self.report_of(id).is_some() || peer.is_some_and(is_heard)
+        };
+        if self.members()?.membership.is_quorum(is_running) {
+            return None;
+        }
+        Some("the leader has no contact with a majority of the voters; start the missing ones")
+    }
+
+    /// Returns the outage or the problem of the leader, in one line.
+    pub(super) fn problem(&self) -> Option<String> {
+        match self.outage() {
+            Some(outage) => outage.what.lines().next().map(str::to_owned),
+            None => self.leader_problem().map(str::to_owned),
+        }
     }
 
     /// Returns the error if no node has reported, and this program's key or socket is a cause.
@@ -191,17 +238,32 @@ impl Survey {
     }
 }
 
+/// Whether the leader has heard from this follower within the last second.
+pub(super) fn is_heard(peer: &PeerStatus) -> bool {
+    peer.heard_us_ago.is_some_and(|us| us < 1_000_000)
+}
+
 fn is_from(report: &StatusReport, id: MemberId) -> bool {
     report.node == u32::from(id.node()) && report.incarnation == id.incarnation().0
 }
 
 /// Returns the latest membership of the cluster that has a leader. An abandoned cluster may have a
 /// higher epoch.
+///
+/// If several have a leader, the one that knows the most nodes wins, because the terms of unrelated
+/// clusters are not comparable. A recovered cluster knows the nodes that it has left behind as
+/// removed, so there its higher term decides.
 fn newest_members(nodes: &[NodeReply]) -> Option<&MembersReport> {
     let all = nodes.iter().filter_map(|node| node.members.as_ref());
-    let cluster = all.clone().max_by_key(|report| (report.leader.is_some(), report.term))?.cluster;
+    let known = |report: &MembersReport| nodes.iter().filter(|node| knows(&report.membership, node)).count();
+    let cluster = all.clone().max_by_key(|report| (report.leader.is_some(), known(report), report.term))?.cluster;
     all.filter(|report| report.cluster.agrees_with(cluster))
         .max_by_key(|report| (report.membership.epoch, report.term, report.leader.is_some(), report.cluster.0))
+}
+
+fn knows(membership: &Membership, node: &NodeReply) -> bool {
+    membership.removed.contains_key(&node.id)
+        || membership.members.values().any(|member| member.addresses.requests == node.address)
 }
 
 /// Asks each node in a thread of its own, so that a silent one does not delay the others.
@@ -238,7 +300,7 @@ pub(super) mod tests {
     use std::net::Ipv4Addr;
 
     use hovercraft_core::node::CounterValue;
-    use hovercraft_core::{Addresses, ClusterId, Incarnation, Membership};
+    use hovercraft_core::{Addresses, Incarnation};
 
     use super::*;
     use crate::reports::REPLIES;
@@ -279,6 +341,53 @@ pub(super) mod tests {
         nodes[0].members = Some(members());
         nodes[1].members = Some(abandoned);
         assert_eq!(newest_members(&nodes), Some(&members()));
+    }
+
+    #[test]
+    fn a_higher_term_counts_only_for_a_cluster_that_knows_the_other_nodes() {
+        let mut nodes = replies(&[1, 2, 3].map(|id| (NodeId(id), address(id))), &[]);
+        let mut other = MembersReport { cluster: ClusterId(8), leader: Some(NodeId(3)), term: 9, ..members() };
+        other.membership.members.retain(|id, _| id.node() == NodeId(3));
+        nodes[0].members = Some(members());
+        nodes[2].members = Some(other.clone());
+        assert_eq!(newest_members(&nodes), Some(&members()), "an unrelated cluster");
+
+        other.membership.removed.extend([1, 2].map(|id| (NodeId(id), Incarnation(1))));
+        nodes[2].members = Some(other.clone());
+        assert_eq!(newest_members(&nodes), Some(&other), "a recovered cluster");
+    }
+
+    #[test]
+    fn the_leader_of_another_cluster_does_not_hide_an_outage() {
+        let foreign = StatusReport { cluster: 8, term: 9, is_serving: true, ..report(3, "leader", 0) };
+        let survey = survey(&[1, 2, 3], &[report(1, "candidate", 0), foreign]);
+        assert_eq!(survey.leader(), None);
+        assert!(survey.outage().is_some());
+    }
+
+    #[test]
+    fn a_leader_needs_a_majority_that_answers_or_that_it_hears() {
+        let problem = |heard_us_ago: Option<u64>| {
+            let peers = vec![PeerStatus { node: 2, heard_us_ago, ..PeerStatus::default() }];
+            survey(&[1, 2, 3], &[StatusReport { is_serving: true, peers, ..report(1, "leader", 0) }]).problem()
+        };
+        assert_eq!(problem(Some(5_000)), None);
+        assert!(problem(None).is_some_and(|problem| problem.contains("majority")));
+
+        let leader = StatusReport { is_serving: true, ..report(1, "leader", 0) };
+        assert_eq!(survey(&[1, 2, 3], &[leader, report(2, "follower", 0)]).problem(), None);
+    }
+
+    #[test]
+    fn a_removed_node_is_not_missed() {
+        let mut nodes = replies(&[1, 2, 3, 4].map(|id| (NodeId(id), address(id))), &[report(1, "candidate", 0)]);
+        nodes[0].members.as_mut().expect("n1 answers").membership.removed.insert(NodeId(4), Incarnation(1));
+        let mut survey = Survey { nodes, overview: None };
+        survey.match_with_members();
+
+        assert_eq!(survey.standing(&survey.nodes()[3]), Standing::Removed);
+        let what = survey.outage().expect("there is no leader").what;
+        assert!(what.contains("n3 does not answer") && !what.contains("n4"), "{what}");
     }
 
     #[test]

@@ -10,7 +10,7 @@ use hovercraft_core::admin::MembersReport;
 use hovercraft_core::node::{PeerStatus, StatusReport};
 use hovercraft_multicast::CounterValue;
 
-use super::survey::{RoleReply, Standing, Survey};
+use super::survey::{RoleReply, Standing, Survey, is_heard};
 use crate::health;
 use crate::output::Table;
 use crate::reports::{REPLIES, UPGRADE_FAILED, counter, counts_drops, describe_quota, members, version};
@@ -30,7 +30,7 @@ pub(super) fn all(survey: &Survey, roles: &[RoleReply], detail: Detail) -> Strin
     lines.push(table(survey).to_string());
     lines.extend(peers(survey));
     lines.extend(setup(survey));
-    lines.extend(version(survey.reports()));
+    lines.extend(version(survey.own_reports()));
     let quota = survey.newest().and_then(|report| report.quota);
     lines.extend(quota.filter(|quota| quota.used > 0).map(describe_quota));
 
@@ -57,13 +57,13 @@ pub(super) fn all(survey: &Survey, roles: &[RoleReply], detail: Detail) -> Strin
     if detail.verbose {
         lines.push(format!("\n{}", queues(survey)));
         lines.extend(survey.members().map(|all| format!("\n{}", members::table(all))));
-        lines.extend(survey.newest().map(settings));
+        lines.extend(survey.newest().and_then(settings));
     }
 
     if let Some(outage) = outage {
-        lines.push(format!("\n{}\n{}", outage.what, outage.todo));
-    } else if survey.leader().is_none() {
-        lines.push("The nodes follow a leader that has not answered.".to_owned());
+        lines.push(format!("\n{}\n{}", outage.what, outage.todo).trim_end().to_owned());
+    } else if let Some(problem) = survey.leader_problem() {
+        lines.push(format!("\n{problem}"));
     }
     lines.join("\n")
 }
@@ -111,6 +111,7 @@ fn describe_standing(standing: Standing) -> String {
         Standing::Member(id, role) if id.incarnation() == Incarnation(1) => role.name().to_owned(),
         Standing::Member(id, role) => format!("{} ({})", role.name(), members::name(id)),
         Standing::Awaited => "awaited".to_owned(),
+        Standing::Removed => "removed".to_owned(),
         Standing::NoMember => "no".to_owned(),
         Standing::Foreign => "other cluster".to_owned(),
         Standing::Unknown => "-".to_owned(),
@@ -120,7 +121,7 @@ fn describe_standing(standing: Standing) -> String {
 /// Names what all nodes should have in common. If they differ, it lists each value.
 fn setup(survey: &Survey) -> Option<String> {
     let describe = |name: &str, value: fn(&StatusReport) -> &str| {
-        let values: BTreeSet<&str> = survey.reports().map(value).filter(|value| !value.is_empty()).collect();
+        let values: BTreeSet<&str> = survey.own_reports().map(value).filter(|value| !value.is_empty()).collect();
         if values.is_empty() { None } else { Some(format!("{name} {}", Vec::from_iter(values).join(" and "))) }
     };
     let parts = [
@@ -179,10 +180,15 @@ fn queues(survey: &Survey) -> Table {
     table
 }
 
-fn settings(report: &StatusReport) -> String {
+/// Lists the replicated settings. An unreplicated node has none.
+fn settings(report: &StatusReport) -> Option<String> {
+    if report.settings.is_empty() && report.skipped.is_empty() {
+        return None;
+    }
+
     let values = report.settings.iter().map(|setting| format!("\n  {} = {}", setting.name, setting.value));
     let skipped = if report.skipped.is_empty() { String::new() } else { format!("\n  skipped: {:?}", report.skipped) };
-    format!("\nsettings:{}{skipped}", values.collect::<String>())
+    Some(format!("\nsettings:{}{skipped}", values.collect::<String>()))
 }
 
 /// Formats the gauges of the aggregator, gateway or router, followed by its counters.
@@ -203,27 +209,28 @@ fn describe_role(RoleReply { name, status }: &RoleReply, detail: Detail) -> Stri
 
 /// Describes the replication progress of each follower, as the leader reports it.
 fn peers(survey: &Survey) -> Option<String> {
-    let leader = survey.reports().filter(|report| report.role == "leader").max_by_key(|report| report.term)?;
+    let leader = survey.leader_report()?;
     let describe = |peer: &PeerStatus| {
         let heard = match peer.heard_us_ago {
             Some(us) if us < 1_000_000 => format!("last heard {:.1} ms ago", us as f64 / 1000.0),
             Some(us) => format!("last heard {:.1} s ago", us as f64 / 1_000_000.0),
-            None => "not heard since the election, or since its process ended".to_owned(),
+            None => "no contact".to_owned(),
         };
         let copies = if peer.without_multicast { ", gets copies because multicast does not reach it" } else { "" };
-        let own = survey.reports().find(|report| report.node == peer.node);
-        let is_heard = peer.heard_us_ago.is_some_and(|us| us < 1_000_000);
-        let lost = if own.is_none() && is_heard { "; its own report did not arrive in time" } else { "" };
+        let own = survey.own_reports().find(|report| report.node == peer.node);
+        let lost = if own.is_none() && is_heard(peer) { "; its own report did not arrive in time" } else { "" };
         let step = match (peer.needs_snapshot, peer.in_step) {
-            (true, _) => "needs a snapshot",
+            (true, _) => "needs a snapshot, ",
+            // Without contact the leader does not know how far the follower is.
+            _ if peer.heard_us_ago.is_none() => "",
             (false, true) if own.is_some_and(|report| report.unready().is_some()) => {
-                "gets new entries but is not ready"
+                "gets new entries but is not ready, "
             }
-            (false, true) => "keeps up",
-            (false, false) => "lags behind",
+            (false, true) => "keeps up, ",
+            (false, false) => "lags behind, ",
         };
         format!(
-            "  n{}: matched {}, applied {}, {} replies pending, {step}, {heard}{copies}{lost}",
+            "  n{}: matched {}, applied {}, {} replies pending, {step}{heard}{copies}{lost}",
             peer.node, peer.matched, peer.applied, peer.owed
         )
     };
@@ -275,6 +282,22 @@ mod tests {
         let found: Vec<_> = lines.filter(|words| words.get(1) == Some(&"leader")).collect();
         assert_eq!(found, [["n1", "leader", "3", "4", "7", "6", "5"]], "{text}");
         assert!(text.starts_with("cluster 0000000000000007, epoch 1, leader n1\n"), "{text}");
+    }
+
+    #[test]
+    fn a_follower_without_contact_is_not_said_to_lag() {
+        let silent = PeerStatus { node: 2, matched: 9, applied: 9, ..PeerStatus::default() };
+        let leader = StatusReport { peers: vec![silent], ..report(1, "leader", 0) };
+        let foreign = StatusReport { cluster: 8, term: 9, ..report(3, "leader", 0) };
+        assert_eq!(
+            peers(&survey(&[1, 2, 3], &[leader, foreign])).as_deref(),
+            Some("n1 leads and reports:\n  n2: matched 9, applied 9, 0 replies pending, no contact")
+        );
+    }
+
+    #[test]
+    fn settings_need_an_entry_to_get_a_heading() {
+        assert_eq!(settings(&report(1, "unreplicated", 0)), None);
     }
 
     #[test]
