@@ -1,9 +1,9 @@
 //! The help of the whole program, and the messages about wrong arguments.
 
-use std::io::IsTerminal as _;
+use std::io::{self, IsTerminal, Write as _};
 use std::process::ExitCode;
 
-use clap::error::{ContextKind, ContextValue};
+use clap::error::{ContextKind, ContextValue, ErrorKind};
 
 use crate::catalog::catalog;
 use crate::definition::{Command, Section};
@@ -73,24 +73,40 @@ pub(super) fn examples() -> String {
 
 /// Prints the help or version that was asked for, or what is wrong with the arguments.
 pub(super) fn explain_usage(message: clap::Error) -> ExitCode {
-    if message.use_stderr() {
-        _ = with_tip(message).print();
-        return output::EXIT_USAGE.into();
+    if !message.use_stderr() {
+        output::say_bytes(render_help(&message, &io::stdout()).as_bytes());
+        return ExitCode::SUCCESS;
     }
-    let text = message.render();
-    let has_colours = std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none();
-    let text = if has_colours { text.ansi().to_string() } else { text.to_string() };
-    output::say_bytes(output::wrapped(&text, output::terminal_width().min(100)).as_bytes());
-    ExitCode::SUCCESS
+
+    if message.kind() == ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand {
+        let help = render_help(&message, &io::stderr());
+        _ = io::stderr().write_all(help.as_bytes());
+    } else {
+        _ = with_tip(message).print();
+    }
+    output::EXIT_USAGE.into()
 }
 
-/// Points to `status` if the user has looked for it elsewhere, as in `cluster members`.
+/// Wraps the help to the width of the terminal, and colours it if `stream` is one.
+fn render_help(message: &clap::Error, stream: &impl IsTerminal) -> String {
+    let text = message.render();
+    let has_colours = stream.is_terminal() && std::env::var_os("NO_COLOR").is_none();
+    let text = if has_colours { text.ansi().to_string() } else { text.to_string() };
+    output::wrapped(&text, output::terminal_width().min(100))
+}
+
+/// Points to the right command if the user has looked for it elsewhere, as in `cluster members`, or
+/// under the name that it has in other systems.
 pub(super) fn with_tip(mut error: clap::Error) -> clap::Error {
-    if let Some(ContextValue::String(name)) = error.get(ContextKind::InvalidSubcommand)
-        && matches!(name.as_str(), "status" | "members")
-    {
-        let tip = format!("`{} status` shows the members and their state", program_name());
-        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
-    }
+    let Some(ContextValue::String(name)) = error.get(ContextKind::InvalidSubcommand) else { return error };
+    let program = program_name();
+    let tip = match name.as_str() {
+        "status" | "members" | "member" | "endpoint" | "health" => {
+            format!("`{program} status` shows the members and their state")
+        }
+        "init" | "backup" | "restore" | "snapshot" => format!("a similar command exists: `{program} cluster {name}`"),
+        _ => return error,
+    };
+    error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
     error
 }

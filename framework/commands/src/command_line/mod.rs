@@ -175,6 +175,15 @@ mod tests {
     }
 
     #[test]
+    fn names_from_other_systems_point_to_the_command() {
+        for (name, command) in [("member", "`hovercraft status`"), ("backup", "`hovercraft cluster backup`")] {
+            let parsed = definition(&all_commands(Vec::new())).try_get_matches_from(["hovercraft", name]);
+            let message = help::with_tip(parsed.expect_err(name)).to_string();
+            assert!(message.contains(command), "{message}");
+        }
+    }
+
+    #[test]
     fn a_command_that_was_left_out_names_its_feature() {
         let commands = all_commands(Vec::new());
         let help = definition(&commands).render_help().to_string();
