@@ -50,7 +50,8 @@ pub use self::target::Simulations;
     after_help = "Exit codes: 0 no failure, 1 an invariant was violated or an error was logged, 2 invalid arguments, 3 no \
     recovery after the faults, 4 panic, 5 the history was too complex to check.\n\n\
     Examples:\n  \
-        hovercraft sim run --seed 7\n  \
+        hovercraft sim run --seed 7                the seed also chooses the mode and the size\n  \
+        hovercraft sim run --seed 7 --mode hovercraft --with nodes=3\n  \
         hovercraft sim replay --seed 7             repeat the run and print its last events\n  \
         hovercraft sim replay --seed 7 --html run.html  also write a page with a diagram\n  \
         hovercraft sim run --seed 7 --without loss,kills --with clients=1\n  \

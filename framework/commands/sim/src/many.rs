@@ -7,7 +7,7 @@ use std::process::ExitCode;
 use std::sync::{Condvar, Mutex, OnceLock, mpsc};
 use std::time::Duration;
 
-use hovercraft_commands::output::{EXIT_FAILED, Failure, grouped, say, tell, tell_progress};
+use hovercraft_commands::output::{EXIT_FAILED, Failure, counted, grouped, say, tell, tell_progress};
 use r2p2_udp::Clock;
 use simulator::swarm::{Case, Explorer, Overrides, Report, Verdict};
 
@@ -77,7 +77,7 @@ impl Swarm {
         let mut swarm_seed = self.seed.unwrap_or_else(rand_seed);
         let mut saved = None;
         if let Some(path) = &self.resume {
-            let file = Saved::open(path, self.seed, &overrides, swarm_seed)?;
+            let file = Saved::open(path, self.seed, &target.swarm_options(&overrides), swarm_seed)?;
             swarm_seed = file.seed();
             saved = Some(Mutex::new(file));
         }
@@ -132,10 +132,12 @@ impl Swarm {
         let threads = std::thread::available_parallelism().map_or(1, usize::from);
         if !self.json {
             let runs =
-                self.runs.or((self.limit().is_none()).then_some(runs_max - first)).map(|runs| format!("{runs} runs"));
+                self.runs.or((self.limit().is_none()).then_some(runs_max - first)).map(|runs| counted(runs, "run"));
             let time = self.limit().map(|time| format!("{time:?}"));
             let bounds: Vec<String> = [runs, time].into_iter().flatten().collect();
-            say(format!("swarm with seed {swarm_seed}{overrides}: {} on {threads} threads", bounds.join(" or ")));
+            let options = target.swarm_options(overrides);
+            let threads = counted(threads as u64, "thread");
+            say(format!("swarm with seed {swarm_seed}{options}: {} on {threads}", bounds.join(" or ")));
         }
         let (seeds, summary) = (Seeds::new(swarm_seed, first), Mutex::new(Summary::default()));
         // The first failed run, or the first error of the file, ends the swarm.

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use hovercraft_commands::output::Failure;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-use simulator::swarm::{Case, Overrides, Report};
+use simulator::swarm::{Case, Report};
 
 use crate::target::Target;
 
@@ -21,6 +21,7 @@ pub(crate) struct Saved {
     #[serde(skip)]
     path: PathBuf,
     seed: u64,
+    /// The options that select the runs, including `--app`.
     overrides: String,
     /// Number of the first run that has not ended. All runs with lower numbers have.
     next: u64,
@@ -34,8 +35,9 @@ pub(crate) struct Saved {
 impl Saved {
     /// Reads the saved progress of a long series of simulated runs from `path`. Starts a new series
     /// if the file does not exist.
-    pub(crate) fn open(path: &Path, seed: Option<u64>, overrides: &Overrides, new_seed: u64) -> Result<Self, Failure> {
-        let (path, overrides) = (path.to_owned(), overrides.to_string());
+    pub(crate) fn open(path: &Path, seed: Option<u64>, options: &str, new_seed: u64) -> Result<Self, Failure> {
+        let path = path.to_owned();
+        let overrides = options.to_owned();
         let shown = path.display().to_string();
         let text = match hovercraft_config::trusted::read_to_string(&path) {
             Ok(text) => text,
@@ -49,8 +51,10 @@ impl Saved {
         let malformed = |_| Failure::usage(format!("{shown} is not the file of a swarm; choose another name"));
         let saved = Self { path, ..serde_json::from_str(&text).map_err(malformed)? };
         if seed.is_some_and(|seed| seed != saved.seed) || saved.overrides != overrides {
-            return Err(Failure::usage(format!("{shown} belongs to another swarm"))
-                .todo(format!("Use --seed {}{}, or another file.", saved.seed, saved.overrides)));
+            return Err(Failure::usage(format!("{shown} belongs to another swarm")).todo(format!(
+                "It was started with `--seed {}{}`. Use these options, or another file.",
+                saved.seed, saved.overrides
+            )));
         }
         Ok(saved)
     }
@@ -116,20 +120,20 @@ mod tests {
     #[test]
     fn a_swarm_continues_where_it_ended_and_keeps_failed_runs() {
         let path = std::env::temp_dir().join(format!("hovercraft-swarm-{}.json", std::process::id()));
-        let none = Overrides::default();
         let registers = crate::target::registers();
         let target = Target::new(&registers);
-        let mut saved = Saved::open(&path, None, &none, 7).expect("the file is new");
+        let mut saved = Saved::open(&path, None, "", 7).expect("the file is new");
         let case = Case::of(3);
         let report = registers.run(&Case::of(swarm::seed_of(1, 1)));
         saved.ended(target, 1, None).expect("nothing is written");
         assert_eq!(saved.next(), 0);
         saved.ended(target, 0, Some((&case, &report))).expect("the directory is writable");
-        let again = Saved::open(&path, None, &none, 8).expect("the file is valid");
+        let again = Saved::open(&path, None, "", 8).expect("the file is valid");
         assert_eq!((again.seed(), again.next(), again.failed_count(), again.failed.len()), (7, 2, 1, 1));
-        assert!(Saved::open(&path, Some(8), &none, 8).is_err(), "another seed");
+        assert!(Saved::open(&path, Some(8), "", 8).is_err(), "another seed");
+        assert!(Saved::open(&path, None, " --app locks", 8).is_err(), "another service");
         std::fs::write(&path, "[]").expect("the directory is writable");
-        assert!(Saved::open(&path, None, &none, 8).is_err(), "not a swarm");
+        assert!(Saved::open(&path, None, "", 8).is_err(), "not a swarm");
         std::fs::remove_file(&path).expect("the file exists");
     }
 }

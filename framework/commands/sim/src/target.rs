@@ -7,7 +7,7 @@ use hovercraft_commands::catalog::{Catalog, catalog};
 use hovercraft_commands::naming::program_name;
 use hovercraft_commands::output::Failure;
 use simulator::Simulation;
-use simulator::swarm::Case;
+use simulator::swarm::{Case, Overrides};
 
 /// The simulations of a program.
 #[derive(Default)]
@@ -44,11 +44,20 @@ fn simulated() -> impl Iterator<Item = &'static AnyApp> {
     catalog().apps.iter().filter(|app| simulation_of(Some(&app.name)).is_some())
 }
 
+/// Returns the help of `--app`, whose default depends on the application.
+fn app_help() -> String {
+    let has_own_default = SIMULATIONS.get().is_some_and(|simulations| simulations.default.is_some());
+    let default = match catalog().default_app() {
+        Some(app) if !has_own_default => app,
+        _ => "a built-in test service",
+    };
+    format!("Service of the simulated clusters [default: {default}]")
+}
+
 /// Option that selects the service.
 #[derive(clap::Args, Debug)]
 pub(crate) struct TargetArgs {
-    /// Service of the simulated clusters [default: the one with which this program tests itself].
-    #[arg(long, value_parser = Catalog::names(simulated()), hide = simulated().count() < 2)]
+    #[arg(long, help = app_help(), value_parser = Catalog::names(simulated()), hide = simulated().count() < 2)]
     app: Option<String>,
 }
 
@@ -76,6 +85,12 @@ impl<'a> Target<'a> {
         Self { simulation, app: None }
     }
 
+    /// Returns the options that select the runs of a swarm besides its seed, with a space before each.
+    pub(crate) fn swarm_options(&self, overrides: &Overrides) -> String {
+        let app = self.app.map(|app| format!(" --app {app}")).unwrap_or_default();
+        format!("{app}{overrides}")
+    }
+
     /// Returns the command that repeats a run.
     pub(crate) fn replay_command(&self, case: &Case) -> String {
         let app = self.app.map(|app| format!("--app {app} ")).unwrap_or_default();
@@ -98,4 +113,17 @@ pub(crate) fn registers() -> Simulation {
 
     let draw = |rng: &mut SmallRng, _: &_| Request::Add(0, rng.random_range(1..1 << 40)).encode();
     check(Registers::default).encoded_requests(draw).into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_options_of_a_swarm_name_its_service() {
+        let simulation = registers();
+        let locks = Target { simulation: &simulation, app: Some("locks") };
+        assert_eq!(locks.swarm_options(&Overrides::default()), " --app locks");
+        assert_eq!(Target::new(&simulation).swarm_options(&Overrides::default()), "");
+    }
 }
