@@ -47,7 +47,7 @@ fn simulated() -> impl Iterator<Item = &'static AnyApp> {
 /// Option that selects the service.
 #[derive(clap::Args, Debug)]
 pub(crate) struct TargetArgs {
-    /// Service of the simulated clusters [default: the one with which this program tests itself].
+    /// Service of the simulated clusters [default: the binary's test service, or else its first one].
     #[arg(long, value_parser = Catalog::names(simulated()), hide = simulated().count() < 2)]
     app: Option<String>,
 }
