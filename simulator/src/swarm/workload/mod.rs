@@ -307,8 +307,7 @@ impl Workload {
         sent.map(|()| true)
     }
 
-    /// Hands an operation to a client and records it. The client sends it at the next
-    /// `drive_client`.
+    /// Hands an operation to a client and records it. The client sends it when it is next driven.
     fn send(
         &mut self,
         world: &mut World,

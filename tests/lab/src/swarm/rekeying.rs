@@ -2,7 +2,7 @@
 //! (docs/operations/keys.md). Its three rolling restarts are longer than the faults of most runs.
 //!
 //! After each step the operator copies the key file to all machines, and follows the
-//! [recipe](super::recipes) for a rolling restart. The network roles get their files at any moment of
+//! simulator's recipe for a rolling restart. The network roles get their files at any moment of
 //! the step, and the clients at any moment before `drop`. Faults hit the beginning of each step.
 //!
 //! - Each write is answered, and takes effect once. A write may end as unknown only if it has kept its
