@@ -6,7 +6,8 @@ use std::fmt;
 /// (protocol.md §7.11).
 ///
 /// A cluster has one active format. A program that knows a later format keeps writing the active
-/// one until all members run that program. docs/reference/compatibility.md says how a release adds a format.
+/// one until all members run that program. docs/reference/compatibility.md says how a release adds
+/// a format.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
 pub struct Format(u8);
 

@@ -1,7 +1,8 @@
 //! Measures operation latency while every node of a durable cluster writes a snapshot of the
 //! key-value store.
 //!
-//! `cargo bench -p hovercraft-bundled --bench snapshot` uses 1 GB of data; append `-- 200` for 200 MB.
+//! `cargo bench -p hovercraft-bundled --bench snapshot` uses 1 GB of data;
+//! append `-- 200` for 200 MB.
 //!
 //! The three nodes run in this process, so they share its processors and its disk. The results that
 //! count are the ratio of the latencies during and before the snapshots, and the number of

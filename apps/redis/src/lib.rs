@@ -1,4 +1,5 @@
-//! An unmodified Redis as a replicated service, and a front end for its clients (docs/guide/redis.md).
+//! An unmodified Redis as a replicated service, and a front end for its clients
+//! (docs/guide/redis.md).
 //!
 //! The [`FrontEnd`] keeps the state of TCP connections and sends their commands to the cluster. On
 //! each node, the service [`Redis`] passes them to a server process of its own. The library in

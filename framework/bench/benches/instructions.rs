@@ -1,8 +1,8 @@
 //! `cargo bench -p hovercraft-bench --bench instructions` counts the instructions and allocations of the
 //! hot pieces, and of each role for a write in a full bundle. Other programs cannot disturb these
-//! figures. They are compared with `framework/bench/instructions.toml`: more than 5 % above is a failure. With
-//! another compiler than the recorded one the limit is 25 %, because that compiler may generate more
-//! instructions for the same code.
+//! figures. They are compared with `framework/bench/instructions.toml`: more than 5 % above is a
+//! failure. With another compiler than the recorded one the limit is 25 %, because that compiler
+//! may generate more instructions for the same code.
 //!
 //! `-- --write` replaces the file. A commit that raises a figure says why. Every piece runs twice under
 //! callgrind with different numbers of repetitions; the difference excludes the setup. Without

@@ -1,7 +1,7 @@
 //! The needs of the storage on a machine: files, a small database, and background threads.
 //!
-//! `hovercraft-storage` calls these traits. They are defined below it, so that its unit tests can use
-//! `hovercraft-simulated-disk`, which implements them.
+//! `hovercraft-storage` calls these traits. They are defined below it, so that its unit tests can
+//! use `hovercraft-simulated-disk`, which implements them.
 //!
 //! # Contract
 //! A change is visible as soon as its call returns, and survives the end of the process. It

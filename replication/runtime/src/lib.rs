@@ -1,5 +1,5 @@
-//! Runs the replication protocol of `hovercraft-core` on real machines: the sockets, threads, disks and
-//! clock of a running node, and blocking clients.
+//! Runs the replication protocol of `hovercraft-core` on real machines: the sockets, threads, disks
+//! and clock of a running node, and blocking clients.
 //!
 //! This crate makes no protocol decisions; the cores in `hovercraft-core` do. It has the code that
 //! requests pass through, and `hovercraft-control` starts and administers it. Services and their

@@ -1,5 +1,5 @@
-//! This program reads what every release has written (docs/reference/compatibility.md). Each folder of
-//! `tests/fixtures/samples` has the samples of one release, and its README describes them.
+//! This program reads what every release has written (docs/reference/compatibility.md). Each folder
+//! of `tests/fixtures/samples` has the samples of one release, and its README describes them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;

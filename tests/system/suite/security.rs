@@ -1,5 +1,6 @@
 //! Attacks on a running cluster. The attackers are processes without its key, on the same machine,
-//! and clients with a key of their own. `docs/operations/security.md` lists all attackers and their tests.
+//! and clients with a key of their own. `docs/operations/security.md` lists all attackers and their
+//! tests.
 
 use std::io::{ErrorKind, Write};
 use std::net::{Ipv4Addr, TcpStream, UdpSocket};
@@ -297,8 +298,8 @@ fn a_configuration_that_another_user_can_write_is_refused() {
     assert!(!std::path::Path::new(&chosen).exists());
 }
 
-/// The steps of `docs/operations/keys.md`. Clients with old keys work until they are replaced by ones
-/// with new keys.
+/// The steps of `docs/operations/keys.md`. Clients with old keys work until they are replaced by
+/// ones with new keys.
 #[test]
 fn keys_are_replaced_under_load() {
     let mut config = ClusterConfig { durability: Some(Durability::Os), ..unicast_config(3) };

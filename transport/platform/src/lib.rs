@@ -3,7 +3,8 @@
 //!
 //! Each public function uses the module `linux` if it can, and otherwise a *fallback* that needs
 //! only POSIX. A fallback may be slower, or say that it cannot do something. It never claims what
-//! it has not checked, so its caller can keep every guarantee. docs/reference/platforms.md lists the effects.
+//! it has not checked, so its caller can keep every guarantee. docs/reference/platforms.md lists
+//! the effects.
 //!
 //! With the variable [`FALLBACKS`], a process on Linux uses all fallbacks. So tests on Linux run
 //! the code that runs on other systems.

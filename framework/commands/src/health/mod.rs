@@ -1,8 +1,9 @@
 //! Observation and diagnosis of a running cluster, for `status`, `top` and `doctor`.
 //!
 //! An [`Observer`] asks all nodes for their reports. Two rounds of reports make an [`Interval`],
-//! and [`diagnose`] names what is wrong in it. Each finding has an entry in `docs/operations/runbook.md`, and
-//! each that the metrics show has an alert of the same name in `deploy/prometheus/alerts.yml`.
+//! and [`diagnose`] names what is wrong in it. Each finding has an entry in
+//! `docs/operations/runbook.md`, and each that the metrics show has an alert of the same name in
+//! `deploy/prometheus/alerts.yml`.
 
 mod diagnosis;
 mod finding;

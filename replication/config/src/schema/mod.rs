@@ -2,7 +2,8 @@
 //!
 //! [`section!`] declares name, type, default, range and help of each field once. It generates the
 //! struct that serde parses, its defaults, and a list of [`Field`]s. The check of ranges, the check
-//! for unknown fields, the written file and the tables of `docs/reference/configuration.md` use that list.
+//! for unknown fields, the written file and the tables of `docs/reference/configuration.md` use
+//! that list.
 
 use std::fmt::Display;
 use std::ops::RangeInclusive;

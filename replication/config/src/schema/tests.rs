@@ -1,4 +1,5 @@
-//! Generates the tables of `docs/reference/configuration.md`, and checks what the declarations promise.
+//! Generates the tables of `docs/reference/configuration.md`, and checks what the declarations
+//! promise.
 
 use std::path::Path;
 use std::{env, fs};

@@ -17,7 +17,8 @@
 //!
 //! Counters are named `hovercraft_<part>_<name>_total`, and gauges `hovercraft_<part>_<name>`. Each
 //! has the labels `group` and `node` or `role`. If the process does not answer, the server responds
-//! with status 503. `docs/reference/metrics.md` lists the exported metrics. The status has further counters.
+//! with status 503. `docs/reference/metrics.md` lists the exported metrics. The status has further
+//! counters.
 
 mod connections;
 mod gauges;

@@ -1,8 +1,9 @@
 //! Names, types, labels and help texts of all metrics.
 //!
 //! Status reports contain only names and values. Everything else about a metric is derived here
-//! from the declarations of the counters, so that it cannot contradict them. `docs/reference/metrics.md` is
-//! generated from the same table. Only the metrics in [`EXPORTED`] are served.
+//! from the declarations of the counters, so that it cannot contradict them.
+//! `docs/reference/metrics.md` is generated from the same table. Only the metrics in [`EXPORTED`]
+//! are served.
 
 use std::collections::BTreeMap;
 use std::sync::LazyLock;
@@ -81,7 +82,8 @@ pub(super) struct Reference {
 /// are left out, because Prometheus would store each of them for every node. `status --counters`
 /// still shows them.
 const EXPORTED: &[&str] = &[
-    // The stable metrics (docs/reference/compatibility.md). The alerts and the dashboard use only these.
+    // The stable metrics (docs/reference/compatibility.md). The alerts and the dashboard use only
+    // these.
     "hovercraft_aggregator_armed_groups",
     "hovercraft_applier_queue_length",
     "hovercraft_applier_reads_executed_total",

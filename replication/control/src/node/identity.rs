@@ -1,5 +1,5 @@
-//! Determines the identity with which a node starts. [`hovercraft_admin::start`] makes all decisions;
-//! this module reads the files for it, and carries out its writes and its datagrams.
+//! Determines the identity with which a node starts. [`hovercraft_admin::start`] makes all
+//! decisions; this module reads the files for it, and carries out its writes and its datagrams.
 
 use std::io;
 use std::path::{Path, PathBuf};

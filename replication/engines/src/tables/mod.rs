@@ -3,8 +3,8 @@
 //! # Contract
 //! The node's journal is the write-ahead log, and the changes in memory are the memtable. So a commit
 //! only writes its sorted changes as a new run of files, and then replaces the manifest. A thread
-//! merges runs in the background. docs/internals/architecture/tables.md says why manifest and compaction are
-//! our own.
+//! merges runs in the background. docs/internals/architecture/tables.md says why manifest and
+//! compaction are our own.
 //!
 //! # Invariants
 //! 1. The manifest names only synced files, and a file is deleted only after a synced manifest lacks it.

@@ -1,6 +1,7 @@
 //! Runs a node: sockets, threads and a clock around the protocol cores, which make all decisions.
 //!
-//! `hovercraft-control` opens an [`Endpoint`], determines the node's identity, and then runs a [`Driver`].
+//! `hovercraft-control` opens an [`Endpoint`], determines the node's identity, and then runs a
+//! [`Driver`].
 //!
 //! # Parts
 //! A node consists of a *process* and a *group*. The process has the keys, the sockets and the

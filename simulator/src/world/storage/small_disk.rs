@@ -86,7 +86,8 @@ impl SmallDisk {
 
     /// Returns the bytes that `node` may use in total, of which it has `used` some.
     pub(super) fn usable(&mut self, node: Option<&Node>, used: u64) -> u64 {
-        // The sizing formula of docs/guide/tables.md: three copies of the state, the WAL and the reserve.
+        // The sizing formula of docs/guide/tables.md: three copies of the state, the WAL and the
+        // reserve.
         let whole = 3 * self.state + SMALL_DISK.size / 2;
         let Some(other) = &mut self.other else { return whole };
         if other.squeeze == Squeeze::Tight {

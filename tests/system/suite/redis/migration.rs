@@ -253,7 +253,8 @@ fn a_copy_follows_its_source_through_failures_and_takes_writes_when_it_is_finish
     assert_eq!(cluster.count("node.states_diverged"), 0);
 }
 
-/// The recipe of docs/guide/redis/moving.md. `NEW_REDIS` may name a directory with a newer `redis-server`.
+/// The recipe of docs/guide/redis/moving.md. `NEW_REDIS` may name a directory with a newer
+/// `redis-server`.
 #[test]
 fn export_and_import_upgrade_redis_without_losing_a_write() {
     let Some(old) = Cluster::start(&[]) else { return };

@@ -31,7 +31,8 @@ const REPAIRS_WITHIN: Duration = Duration::from_secs(600);
 ///
 /// All nodes and clients of a cluster use the same configuration. A node with data continues from
 /// it. A node without data, as after every restart in memory mode, waits until its cluster adds it
-/// again (docs/internals/protocol.md §7.5). A new cluster begins only with `hovercraft cluster init`.
+/// again (docs/internals/protocol.md §7.5). A new cluster begins only with
+/// `hovercraft cluster init`.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Logs go to stderr. RUST_LOG sets the level, such as RUST_LOG=debug [default: info].\n\n\
     Exit code 75 if the disk is full: restart the node with a backoff, because each start frees what it can.\n\
