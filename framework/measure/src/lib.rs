@@ -1,6 +1,6 @@
 //! Load generation, latency measurement, and statistics that decide whether a result is valid.
 //!
-//! `hovercraft bench` drives this crate, which has everything that it executes per request. The
+//! `hovercraft bench` drives this crate, which has the loops that it runs per request. The
 //! deciding modules are sans-IO: they take time, seeds and samples as arguments.
 //! - [`arrivals`] and [`load`] decide when each operation is sent.
 //! - [`operations`] and [`popularity`] decide what it does, and to which record.
