@@ -35,10 +35,11 @@ pub(super) fn with_sections(program: clap::Command, commands: &[Command]) -> cla
         sections.push(text);
     }
 
-    // The list is no part of the template, because a description may contain braces.
-    let template = "{about-with-newline}\n{usage-heading} {usage}\n\n{before-help}";
+    // With its `wrap_help` feature, clap would wrap any text outside of the template, without
+    // regard for the columns.
+    let head = "{about-with-newline}\n{usage-heading} {usage}";
     let options = format!("{header}Options:{header:#}\n{{options}}{{after-help}}");
-    program.before_help(sections.join("\n\n")).help_template(format!("{template}{options}"))
+    program.help_template(format!("{head}\n\n{}\n\n{options}", sections.join("\n\n")))
 }
 
 const fn heading(section: Section) -> &'static str {
