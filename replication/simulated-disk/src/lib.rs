@@ -35,7 +35,7 @@ use hovercraft_core::file_system::Files;
 use machine::Shared;
 use process::Process;
 
-/// A simulated disk with its file system. See the [crate](crate). A clone is the same disk.
+/// A simulated disk with its file system. See the [crate] documentation. A clone is the same disk.
 #[derive(Clone, Debug)]
 pub struct SimulatedDisk(Shared);
 
