@@ -358,6 +358,9 @@ fn compare<M: Model, Part: Ord + fmt::Debug>(
                 None => history.executed(ticket, *at),
             },
             Some((at, Outcome::ReplyGone | Outcome::ServiceError(_))) => history.executed(ticket, *at),
+            // An unanswered read needs no position in the order. Its index may be that of an
+            // identical read from before its call, which would make the order useless as a proof.
+            _ if operation.is_read => continue,
             // The outcome is unknown. Also if the session has expired, an earlier copy may have
             // been executed before.
             _ => {}
