@@ -386,3 +386,71 @@ fn compare<M: Model, Part: Ord + fmt::Debug>(
     }
     undecided
 }
+
+#[cfg(test)]
+mod tests {
+    use r2p2::Instant;
+
+    use super::*;
+    use crate::swarm::service::age::Age;
+
+    /// A list of bytes. A request appends its bytes, and an empty one reads the list.
+    struct List;
+
+    impl Model for List {
+        type Op = Bytes;
+        type Ret = Bytes;
+        type State = Vec<u8>;
+
+        fn init() -> Vec<u8> {
+            Vec::new()
+        }
+
+        fn step(list: &Vec<u8>, request: &Bytes, reply: Option<&Bytes>) -> Option<Vec<u8>> {
+            if request.is_empty() && reply.is_some_and(|reply| reply != list) {
+                return None;
+            }
+            Some([&list[..], &request[..]].concat())
+        }
+    }
+
+    /// Returns an operation that is called at the time `call`, and ends 1 ns later.
+    fn operation(client: usize, call: u64, request: &[u8], outcome: Outcome) -> Operation {
+        Operation {
+            client,
+            has_session: true,
+            age: Age::New,
+            version: 1,
+            is_read: request.is_empty(),
+            request: Bytes::copy_from_slice(request),
+            call: Instant::from_nanos(call),
+            end: Some((Instant::from_nanos(call + 1), outcome)),
+            index: None,
+        }
+    }
+
+    #[test]
+    fn an_unanswered_read_does_not_spoil_the_proof_by_log_order() {
+        // The log has six concurrent appends in the reverse order of their calls.
+        let mut operations = vec![operation(0, 0, b"", Outcome::Ok(Bytes::new()))];
+        let mut indices = vec![Some(0)];
+        for number in 1..=6 {
+            operations.push(operation(number.into(), 10, &[number], Outcome::Ok(Bytes::new())));
+            indices.push(Some(7 - u64::from(number)));
+        }
+        operations.push(operation(0, 20, b"", Outcome::Ok(Bytes::from_static(&[6, 5, 4, 3, 2, 1]))));
+        indices.push(Some(6));
+
+        // A read without a reply gets the index of the first identical read.
+        operations.push(operation(0, 30, b"", Outcome::Unknown));
+        indices.push(Some(0));
+
+        let read = |operation: &Operation| Some(((), operation.request.clone()));
+        let answer = |reply: &Bytes| Some(reply.clone());
+        let verdict = |indices: &[Option<u64>]| compare::<List, ()>(&operations, indices, 0, &read, &answer);
+        assert_eq!(verdict(&indices), Verdict::Clean);
+
+        let without_order = verdict(&vec![None; operations.len()]);
+        assert!(matches!(without_order, Verdict::Undecided(_)), "the search has no budget: {without_order:?}");
+    }
+}
