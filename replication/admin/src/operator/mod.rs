@@ -1356,9 +1356,9 @@ impl Operator<dyn Transport + '_> {
             None => self.take_snapshot(address, &status, wanted, end).await?,
         };
         snapshot_store.begin(info)?;
-        let mut waiting = Vec::new();
+        let mut waiting = BTreeMap::new();
         let copied = self.copy(address, info, snapshot_store, end, &mut waiting, progress).await;
-        for (ticket, _) in waiting {
+        for ticket in waiting.into_keys() {
             self.cancel(ticket);
         }
         self.transport.with_endpoint(|endpoint, _| endpoint.set_admin_wait(Duration::ZERO));
@@ -1415,7 +1415,7 @@ impl Operator<dyn Transport + '_> {
         info: SnapshotInfo,
         snapshot_store: &mut dyn SnapshotStore,
         end: Instant,
-        waiting: &mut Vec<(Ticket, u64)>,
+        waiting: &mut BTreeMap<Ticket, u64>,
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<(), BackupError> {
         let (mut next, mut heard_at) = (0, self.now());
@@ -1433,7 +1433,7 @@ impl Operator<dyn Transport + '_> {
                 let request = AdminCommand::Chunk(Chunk { id: info.id, number }).encode_with(Precondition::default());
                 match self.submit(address, request) {
                     Err(SubmitError::Full { .. }) if !waiting.is_empty() => break,
-                    ticket => waiting.push((ticket.map_err(OperatorError::from)?, number)),
+                    ticket => _ = waiting.insert(ticket.map_err(OperatorError::from)?, number),
                 }
                 window.ask(self.now(), number);
                 next = number + 1;
@@ -1443,8 +1443,8 @@ impl Operator<dyn Transport + '_> {
                 return Err(BackupError::Damaged(address));
             }
             for completion in self.wait(TIMEOUT).await? {
-                let Some(at) = waiting.iter().position(|(ticket, _)| *ticket == completion.ticket) else { continue };
-                window.arrived(self.now(), waiting.swap_remove(at).1);
+                let Some(number) = waiting.remove(&completion.ticket) else { continue };
+                window.arrived(self.now(), number);
                 let Outcome::Ok(reply) = completion.outcome else {
                     return Err(OperatorError::NoReply { asked: vec![address] }.into());
                 };
