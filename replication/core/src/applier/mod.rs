@@ -398,25 +398,28 @@ impl Applier {
         self.reply_writer.set_detour(translated.map(|seen| (entry.request.client, seen)));
         let time = self.replicated.begin_entry(index, entry.time);
         let turn = Turn { index, time, is_skipped: self.health.skips_callbacks(index) };
-        if entry.kind == EntryKind::Settings {
-            self.replicated.prepare_for_settings(index, &settings_in(body));
-        }
-        let called = if part.position == 0 { self.replicated.call_back(turn, &mut self.counters) } else { Ok(()) };
-        let executed = match called {
-            Ok(()) if entry.kind == EntryKind::Request => {
-                let context = self.replicated.context(0, time, self.sessions().caller(&entry.request));
-                let shared = Shared { is_replier, session: self.replicated.enter(index, &entry.request), context };
-                self.execute_operations(shared, committed, started, send, goes_on)
+
+        let executed = if entry.kind == EntryKind::Request {
+            let called = if part.position == 0 { self.replicated.call_back(turn, &mut self.counters) } else { Ok(()) };
+            match called {
+                Ok(()) => {
+                    let context = self.replicated.context(0, time, self.sessions().caller(&entry.request));
+                    let shared = Shared { is_replier, session: self.replicated.enter(index, &entry.request), context };
+                    self.execute_operations(shared, committed, started, send, goes_on)
+                }
+                Err(panic) => Err(self.halt_at(committed, panic)),
             }
-            called => match called.and_then(|()| self.execute_other(turn, is_replier, committed, send)) {
+        } else {
+            match self.execute_other(turn, is_replier, committed, send) {
                 Ok(effect) => {
                     self.conclude(is_replier, committed, effect, send);
                     goes_on(self, committed, effect);
                     Ok(None)
                 }
                 Err(panic) => Err(self.halt_at(committed, panic)),
-            },
+            }
         };
+
         self.reply_writer.set_detour(None);
         self.table_growth += scope::growth() - growth;
         executed
@@ -482,8 +485,9 @@ impl Applier {
         ApplyPanic::new(operation, panic)
     }
 
-    /// Executes a log entry that is not a request for the service. Such an entry may open a
-    /// session, advance the replicated clock, or change the membership or the settings.
+    /// Executes a log entry that is not a request for the service, after the callbacks that are due.
+    /// Such an entry may open a session, advance the replicated clock, or change the membership or
+    /// the settings.
     #[inline(never)]
     fn execute_other(
         &mut self,
@@ -492,8 +496,13 @@ impl Applier {
         Committed { entry, body, .. }: &Committed,
         send: &mut Transmit<'_>,
     ) -> Result<Effect, Panic> {
+        if entry.kind == EntryKind::Settings {
+            return self.change_settings(turn, body);
+        }
+
+        self.replicated.call_back(turn, &mut self.counters)?;
         Ok(match entry.kind {
-            EntryKind::Request => unreachable!("the caller admits requests"),
+            EntryKind::Request | EntryKind::Settings => unreachable!("requests and settings are handled earlier"),
             EntryKind::SessionOpen => self.open_session(turn, is_replier, entry, body, send)?,
             EntryKind::Tick => self.update_clock_and_sessions(turn, is_replier, body, send)?,
             EntryKind::TermStart => Effect::TermStart,
@@ -501,15 +510,22 @@ impl Applier {
                 self.reply_writer.raise_epoch(Membership::parse(body).map_or(0, |membership| membership.epoch));
                 Effect::Membership
             }
-            EntryKind::Settings => {
-                let former = Arc::clone(&self.settings().service);
-                self.replicated.change_settings(turn.index, settings_in(body))?;
-                self.reply_writer.follow(self.replicated.settings());
-                self.replicated.judge_sessions(turn, &former)?;
-                self.replicated.close_sessions(turn, &mut self.counters)?;
-                Effect::Settings
-            }
         })
+    }
+
+    /// Executes a settings entry, including the callbacks that are due with it.
+    #[cold]
+    fn change_settings(&mut self, turn: Turn, body: &[u8]) -> Result<Effect, Panic> {
+        let settings = Settings::parse(body).expect("the node core has parsed the settings");
+        self.replicated.prepare_for_settings(turn.index, &settings);
+        self.replicated.call_back(turn, &mut self.counters)?;
+
+        let former = Arc::clone(&self.settings().service);
+        self.replicated.change_settings(turn.index, settings)?;
+        self.reply_writer.follow(self.replicated.settings());
+        self.replicated.judge_sessions(turn, &former)?;
+        self.replicated.close_sessions(turn, &mut self.counters)?;
+        Ok(Effect::Settings)
     }
 
     /// Handles a request that is not passed to the service, because it is refused, a duplicate,
@@ -1075,11 +1091,6 @@ impl Applier {
     pub fn sessions(&self) -> &SessionTable {
         self.replicated.sessions()
     }
-}
-
-#[cold]
-fn settings_in(body: &[u8]) -> Settings {
-    Settings::parse(body).expect("the node core has parsed the settings")
 }
 
 /// Writes the error reply for a request that is not executed, because an administrator has told the

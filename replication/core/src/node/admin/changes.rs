@@ -390,7 +390,7 @@ impl Changes<'_> {
             || !self.replica.is_term_safe()
             || guard!("change-before-own-entry", !knows_changes)
             // The entry would advance the log time, and fire timers with tokens of the former timeline.
-            || guard!("change-before-own-timeline", !self.peers.has_own_settings(self.raft()))
+            || guard!("change-before-own-timeline", !self.is_founded())
         {
             return Err(CommandError::NotNow);
         }
@@ -406,8 +406,11 @@ impl Changes<'_> {
     /// service version of that state.
     #[inline]
     pub(crate) fn founding_settings(&self, time: &Timekeeper) -> Option<Change> {
-        let is_founded = self.peers.has_own_settings(self.raft());
-        let leader = self.leader.filter(|leader| !is_founded && self.may_propose_settings(leader))?;
+        if self.is_founded() {
+            return None;
+        }
+
+        let leader = self.leader.filter(|leader| self.may_propose_settings(leader))?;
         let current = self.raft().settings();
         let mut next = if current.service_version() == 0 { self.first_settings() } else { current.clone() };
         next.cluster = match self.peers.cluster() {
@@ -598,8 +601,7 @@ impl Changes<'_> {
         if next == self.raft().settings() {
             return Ok(Change::None);
         }
-        let leader =
-            self.leader.filter(|leader| self.peers.has_own_settings(self.raft()) && self.may_propose_settings(leader));
+        let leader = self.leader.filter(|leader| self.is_founded() && self.may_propose_settings(leader));
         Ok(Change::Propose(self.settings_entry(next, leader.ok_or(CommandError::NotNow)?)))
     }
 
@@ -609,6 +611,12 @@ impl Changes<'_> {
         !guard!("two-settings-at-once", raft.log().settings_since() > raft.commit())
             && !raft.is_transferring()
             && leader.may_propose(self.now, self.replica)
+    }
+
+    /// Whether the log has this cluster's own settings. Until then, no other change is proposed.
+    #[inline]
+    fn is_founded(&self) -> bool {
+        self.peers.has_own_settings(self.raft())
     }
 
     fn settings_entry(&self, next: &Settings, leader: &Leader) -> AppendEntry {
