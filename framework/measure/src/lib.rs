@@ -9,7 +9,8 @@
 //! - [`latencies`] and [`samples`] hold the measured values.
 //! - [`statistics`] and [`verdict`] decide whether a run is valid.
 //! - [`knee`] chooses the next rate to measure.
-//! - [`outage`] computes how a fault affected clients.
+//! - [`journal`] records the operations during a fault, and [`outage`] computes how the fault
+//!   affected clients.
 //!
 //! The other modules do I/O: [`generator`] owns sockets and threads, [`tcp`] loads systems that do
 //! not speak R2P2, and [`machine`] describes the machine.
@@ -21,6 +22,7 @@
 
 pub mod arrivals;
 pub mod generator;
+pub mod journal;
 pub mod knee;
 pub mod latencies;
 pub mod load;

@@ -7,6 +7,7 @@ use hovercraft_commands::output::Failure;
 use hovercraft_config::ClientOptions;
 use hovercraft_measure::arrivals::Process;
 use hovercraft_measure::generator::{self, Observer, Options, Target};
+use hovercraft_measure::journal::{Journal, Recorded};
 use hovercraft_measure::load::Pace;
 use hovercraft_measure::outage::{Fault, Outage};
 use hovercraft_runtime::client::Client;
@@ -14,7 +15,7 @@ use r2p2_udp::Clock;
 use serde::Serialize;
 
 use super::group::Group;
-use super::increments::{Journal, Load, Recorded};
+use super::increments::Load;
 use super::kind::Kind;
 use super::phases::FailoverPhases;
 use crate::placement::PlacementArgs;
@@ -93,7 +94,7 @@ impl Plan<'_> {
         let outage = Outage::new(&entries.answered, fault);
         let phases = outage.as_ref().and_then(|outage| group.phases(fault.began, outage));
         let mut client = Client::connect(&group.options)?;
-        let totals = entries.check(self.load.source(number), &mut client)?;
+        let totals = self.load.check(number, entries, &mut client)?;
         let number = |number: i128| u64::try_from(number).unwrap_or(0);
         Ok(Repetition {
             kind,

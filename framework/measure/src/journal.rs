@@ -1,0 +1,136 @@
+//! Records when each operation of a load was answered, and the result of each increment of a counter.
+//!
+//! `bench failover` computes the outage from the times. It compares the increments with the
+//! counter's final value to find writes that were lost or executed twice.
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use bytes::Bytes;
+use history::linearizability::increments::Increment;
+use hovercraft_runtime::client::{Kind, NotExecuted, Outcome};
+
+use crate::generator::{Ended, Request, Requests};
+use crate::outage::Answered;
+
+/// The requests that a [`Recorded`] load sends.
+pub enum Source {
+    /// Increments of one counter.
+    Counter {
+        /// The encoded request that adds one to the counter.
+        increment: Bytes,
+        /// Decodes the counter's new value from a reply.
+        value: fn(&Bytes) -> Option<i128>,
+    },
+    /// Any other requests. Only the times of their replies are recorded.
+    Any(Box<dyn Requests>),
+}
+
+/// Collects the [`Entries`] of all load threads.
+#[derive(Clone, Debug, Default)]
+pub struct Journal(Arc<Mutex<Entries>>);
+
+/// What was recorded about the operations of a load.
+#[derive(Clone, Debug, Default)]
+pub struct Entries {
+    /// The times of the operations that got a reply.
+    pub answered: Vec<Answered>,
+    /// The increments that were executed, or may have been.
+    pub increments: Vec<Increment>,
+    /// Description of the first unexpected reply or error.
+    pub wrong: Option<String>,
+}
+
+impl Journal {
+    /// Takes the entries of all [`Recorded`] loads that have been dropped.
+    pub fn take(&self) -> Entries {
+        std::mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+}
+
+/// The requests of one thread. Dropping this value adds their results to the [`Journal`].
+pub struct Recorded {
+    source: Source,
+    entries: Entries,
+    journal: Journal,
+}
+
+impl Recorded {
+    /// Creates a load that sends the requests of `source`, and records their results in `journal`.
+    pub fn new(source: Source, journal: &Journal) -> Self {
+        Self { source, entries: Entries::default(), journal: journal.clone() }
+    }
+}
+
+impl Requests for Recorded {
+    fn draw(&mut self) -> Request {
+        match &mut self.source {
+            Source::Counter { increment, .. } => Request { kind: Kind::Write, body: increment.clone(), then: None },
+            Source::Any(requests) => requests.draw(),
+        }
+    }
+
+    fn ended(&mut self, ended: &Ended<'_>) {
+        let increment = match ended.outcome {
+            Outcome::Ok(body) => {
+                self.entries.answered.push(Answered { sent: ended.sent, at: ended.at });
+                let Source::Counter { value, .. } = &self.source else { return };
+                match value(body) {
+                    Some(value) => Increment::Answered { delta: 1, value },
+                    None => {
+                        self.entries.wrong.get_or_insert_with(|| format!("unexpected reply to an increment: {body:?}"));
+                        Increment::Executed { delta: 1 }
+                    }
+                }
+            }
+            Outcome::ReplyGone => Increment::Executed { delta: 1 },
+            Outcome::Unknown | Outcome::Expired | Outcome::ClusterReplaced => Increment::Unknown { delta: 1 },
+            Outcome::NotExecuted(NotExecuted::Refused(reason)) => {
+                self.entries.wrong.get_or_insert_with(|| format!("the cluster refused an increment: {reason}"));
+                return;
+            }
+            Outcome::NotExecuted(_) | Outcome::TooLarge { .. } => return,
+            Outcome::ServiceError(why) => {
+                self.entries
+                    .wrong
+                    .get_or_insert_with(|| format!("the service reported an error: {}", why.escape_ascii()));
+                Increment::Unknown { delta: 1 }
+            }
+        };
+        self.entries.increments.push(increment);
+    }
+}
+
+impl Drop for Recorded {
+    fn drop(&mut self) {
+        let mut all = self.journal.0.lock().unwrap_or_else(PoisonError::into_inner);
+        all.answered.append(&mut self.entries.answered);
+        all.increments.append(&mut self.entries.increments);
+        all.wrong = all.wrong.take().or(self.entries.wrong.take());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use history::linearizability::increments::Totals;
+    use r2p2::Instant;
+
+    use super::*;
+
+    #[test]
+    fn every_outcome_is_recorded_once() {
+        let journal = Journal::default();
+        let value = |reply: &Bytes| std::str::from_utf8(reply).ok()?.parse().ok();
+        let mut increments = Recorded::new(Source::Counter { increment: Bytes::from_static(b"+"), value }, &journal);
+        let sent = Instant::from_nanos(1);
+        let at = Instant::from_nanos(5);
+        for outcome in [Outcome::Ok("1".into()), Outcome::Unknown, Outcome::ReplyGone, Outcome::TooLarge { limit: 1 }] {
+            increments.ended(&Ended { sent, at, outcome: &outcome });
+        }
+        drop(increments);
+        let entries = journal.take();
+        assert_eq!(entries.answered, [Answered { sent, at }]);
+        let totals = Totals::new(0, 2, entries.increments);
+        assert_eq!((totals.acknowledged, totals.unknown, totals.check().is_ok()), (2, 1, true));
+        assert_eq!(entries.wrong, None);
+    }
+}
