@@ -78,7 +78,8 @@ fn run(config: &ClusterConfig, megabytes: u64) -> Result<(), Box<dyn Error>> {
     }
     let all_taken = Arc::new(AtomicBool::new(false));
     let watcher = {
-        let (all_taken, config) = (Arc::clone(&all_taken), config.clone());
+        let all_taken = Arc::clone(&all_taken);
+        let config = config.clone();
         let mut operator = Operator::connect(&config.client_options())?;
         thread::spawn(move || {
             while !statuses(&mut operator, &config).is_ok_and(|all| all.iter().all(|status| taken(status) > 0)) {
@@ -95,7 +96,8 @@ fn run(config: &ClusterConfig, megabytes: u64) -> Result<(), Box<dyn Error>> {
     println!("  three snapshots took {:.1} s", took.as_secs_f64());
     let ms = |histogram: &Histogram<u64>, quantile| histogram.value_at_quantile(quantile) as f64 / 1e6;
     for (name, quantile) in [("p50", 0.5), ("p99", 0.99), ("p99.9", 0.999)] {
-        let (before, during) = (ms(&before, quantile), ms(&during, quantile));
+        let before = ms(&before, quantile);
+        let during = ms(&during, quantile);
         println!("  {name:>6}: {before:.2} ms before, {during:.2} ms during, ratio {:.2}", during / before);
     }
     let longest = |histogram: &Histogram<u64>| histogram.max() as f64 / 1e6;

@@ -114,7 +114,8 @@ async fn rate<I: Interface<Reply: Send + Debug> + 'static, R: Borrow<I::Request>
     set: fn(String) -> R,
     tasks: u64,
 ) -> Result<u64, Box<dyn Error>> {
-    let (client, began) = (AsyncClient::<I>::connect(options)?, Instant::now());
+    let client = AsyncClient::<I>::connect(options)?;
+    let began = Instant::now();
     let write = |task: u64, client: AsyncClient<I>| async move {
         let mut written = 0;
         while written % STRIDE != 0 || began.elapsed() < ROUND {

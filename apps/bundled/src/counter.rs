@@ -45,7 +45,8 @@ mod tests {
 
     #[test]
     fn writes_change_the_counter_and_reads_do_not() {
-        let (at, mut effects) = (QueryContext::at(1), Effects::default());
+        let at = QueryContext::at(1);
+        let mut effects = Effects::default();
         let mut counter = Counter::default();
         assert_eq!(counter.apply(Request::Add(5), &mut Context::new(at, &mut effects)), 5);
         assert_eq!(counter.query(Request::Get, &at), 5);

@@ -1,7 +1,7 @@
 //! The services of the `hovercraft` binary, with their simulations and workloads.
 //!
 //! Generic code is compiled in the crate that instantiates it, and the `release` profile does not
-//! optimise the command line (`hovercraft-cli`). So [`add_to`] instantiates nodes, simulations and
+//! optimize the command line (`hovercraft-cli`). So [`add_to`] instantiates nodes, simulations and
 //! workloads for each service here, and must be neither generic nor `#[inline]`.
 
 #![forbid(unsafe_code)]
@@ -22,11 +22,11 @@ use hovercraft_locks::Locks;
 use self::counter::Counter;
 use self::synthetic::Synthetic;
 
-/// Name of the key-value store, as `--app` and its clients state it.
+/// Name of the key-value store, for `--app` and for its clients.
 pub const KV: &str = "kv";
-/// Name of the lock service, as `--app` and its clients state it.
+/// Name of the lock service, for `--app` and for its clients.
 pub const LOCKS: &str = "locks";
-/// Name of the Redis service, as `--app` and its clients state it.
+/// Name of the Redis service, for `--app` and for its clients.
 pub const REDIS: &str = "redis";
 
 /// Adds all services to `program`. The key-value store comes first, so it is the default.
@@ -66,7 +66,7 @@ fn add_counter(program: Program) -> Program {
 
 fn add_synthetic(program: Program) -> Program {
     let app = App::new("synthetic", Synthetic::default)
-        .about("No function; each request defines its own computing time. For benchmarks");
+        .about("A service for benchmarks, in which each request sets its own CPU time");
     #[cfg(feature = "bench")]
     let app = app.workload(workloads::synthetic::SyntheticLoad);
     // `bench` uses it without `--workload`.

@@ -139,7 +139,9 @@ mod tests {
 
         #[test]
         fn a_merged_histogram_equals_one_that_recorded_all_values(one in durations(), two in durations()) {
-            let (mut a, mut b, mut both) = (Latencies::default(), Latencies::default(), Latencies::default());
+            let mut a = Latencies::default();
+            let mut b = Latencies::default();
+            let mut both = Latencies::default();
             one.iter().for_each(|&latency| a.record(latency));
             two.iter().for_each(|&latency| b.record(latency));
             one.iter().chain(&two).for_each(|&latency| both.record(latency));

@@ -108,7 +108,8 @@ mod tests {
 
     #[test]
     fn merged_samples_are_ordered_and_have_one_stride() {
-        let (mut one, mut two) = (Samples::new(4), Samples::new(4));
+        let mut one = Samples::new(4);
+        let mut two = Samples::new(4);
         (0..8).for_each(|number| one.push(sample(2 * number)));
         (0..4).for_each(|number| two.push(sample(2 * number + 1)));
         let merged: Vec<u64> = Samples::merge(vec![one, two]).iter().map(|sample| sample.nanos).collect();

@@ -59,8 +59,12 @@ pub fn closed_loop(
         open.push(Connection { stream, asked: clock.now(), answer: Vec::new() });
     }
     let start = clock.now();
-    let (begin, end) = (start + warm_up, start + warm_up + duration);
-    let (mut report, mut answered, mut begun, mut told) = (TcpReport::default(), 0_u64, false, start);
+    let begin = start + warm_up;
+    let end = start + warm_up + duration;
+    let mut report = TcpReport::default();
+    let mut answered = 0_u64;
+    let mut begun = false;
+    let mut told = start;
     let mut request = Vec::new();
     for connection in &mut open {
         connection.ask(clock.now(), dialogue, &mut request)?;

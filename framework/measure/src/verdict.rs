@@ -267,7 +267,8 @@ fn arrivals_check(gaps: &[f64], process: Process) -> Check {
 }
 
 fn lag_check(total: &Part) -> Check {
-    let (lag, latency) = (total.lag.quantile(0.99), total.from_due.quantile(0.99));
+    let lag = total.lag.quantile(0.99);
+    let latency = total.from_due.quantile(0.99);
     Check {
         name: "lag",
         passed: total.overrun == 0 && lag * 2 <= latency,
@@ -330,7 +331,8 @@ fn thin(latencies: &[f64], quantile: f64) -> Thinning {
     let mut step = 1;
     loop {
         let kept: Vec<f64> = latencies.iter().copied().step_by(step).collect();
-        let (correlation, critical) = (spearman::autocorrelation(&kept), spearman::critical(kept.len()));
+        let correlation = spearman::autocorrelation(&kept);
+        let critical = spearman::critical(kept.len());
         if correlation.abs() <= critical || kept.len() / 2 < samples_min(quantile) {
             return Thinning { kept, step: step as u64, correlation, critical };
         }

@@ -181,7 +181,8 @@ impl Sets {
         };
         let template = encode(key(0), 0);
         let difference = |other: Bytes| template.iter().zip(other).take_while(|(own, other)| *own == other).count();
-        let (key_at, value_at) = (difference(encode(vec![0; KEY.len()].into(), 0)), difference(encode(key(0), 1)));
+        let key_at = difference(encode(vec![0; KEY.len()].into(), 0));
+        let value_at = difference(encode(key(0), 1));
         Self { template, memory: BytesMut::with_capacity(16 << 10), key_at, value: value_at..value_at + value_len }
     }
 
@@ -236,7 +237,8 @@ mod tests {
     #[test]
     fn a_set_from_the_template_equals_an_encoded_one() {
         for len in [0, 1, 300] {
-            let (key, value) = (Bytes::from("user000000010203"), Bytes::from(vec![7; len]));
+            let key = Bytes::from("user000000010203");
+            let value = Bytes::from(vec![7; len]);
             let encode = |expires| Sets::new(len, expires).encode(10_203, |value| value.fill(7));
             assert_eq!(encode(false), kv::Request::Set { key: key.clone(), value: value.clone() }.encode());
             assert_eq!(encode(true), kv::Request::SetFor { key, value, ttl: TTL }.encode());

@@ -51,7 +51,9 @@ impl Workload for SyntheticLoad {
                 format!("{us} µs, {:.1} % of them {long_us} µs", share * 100.0)
             }
         };
-        let (request, reply, reads) = (options.request_size, options.reply_size, options.reads * 100.0);
+        let request = options.request_size;
+        let reply = options.reply_size;
+        let reads = options.reads * 100.0;
         format!("synthetic, {time}, {request} B requests, {reply} B replies, {reads:.0} % reads")
     }
 }
@@ -70,7 +72,8 @@ impl Requests for Synthetic {
         let write = self.rng.random::<f64>() >= self.options.reads;
         let us = self.options.service_time.draw(&mut self.rng);
         self.class = self.options.service_time.class_of(us);
-        let (spin, partition) = ((us * self.units_per_us) as u32, self.rng.random_range(0..64));
+        let spin = (us * self.units_per_us) as u32;
+        let partition = self.rng.random_range(0..64);
         let request = synthetic::Request { write, partition, spin, reply_len: self.options.reply_size };
         let kind = if write { Kind::Write } else { Kind::Read };
         Request { kind, body: request.encode(self.options.request_size), then: None }

@@ -112,7 +112,8 @@ pub(super) fn export(ExportArgs { file }: &ExportArgs, cluster: &ClusterArgs) ->
     if fs::metadata(file).is_ok_and(|metadata| !metadata.is_file()) {
         return Err(cannot_write(io::Error::other("it is no regular file")));
     }
-    let (options, signals) = (options(cluster)?, StopSignals::listen()?);
+    let options = options(cluster)?;
+    let signals = StopSignals::listen()?;
     let directory = Directory::temporary().map_err(Failure::new)?;
     let part = file.with_extension(format!("{}.part", std::process::id()));
     let mut to = File::options().write(true).create_new(true).mode(0o600).open(&part).map_err(cannot_write)?;

@@ -104,7 +104,8 @@ impl<'a> Follower<'a> {
             match connection.and_then(|mut it| it.is_master(&mut || self.idle())) {
                 Ok(false) | Err(Error::Unavailable(_)) => {}
                 Ok(true) => {
-                    let (old, new) = (&self.source.address, &former.address);
+                    let old = &self.source.address;
+                    let new = &former.address;
                     return Err(Error::Failed(format!(
                         "{new} was a replica of {old}, and is a master now. It may have writes that {old} lacks"
                     )));
@@ -156,7 +157,9 @@ impl<'a> Follower<'a> {
 
     /// Passes the source's RDB file to the cluster.
     fn upload(&mut self, link: &mut Connection) -> Result<(), Error> {
-        let (header, piece_len, mut sent) = (link.line(&mut || self.idle())?, self.session.piece_len(), 0);
+        let header = link.line(&mut || self.idle())?;
+        let piece_len = self.session.piece_len();
+        let mut sent = 0;
         if let Some(mark) = header.strip_prefix("$EOF:").map(str::as_bytes).filter(|mark| mark.len() == MARK_LEN) {
             // The source sends nothing behind the mark until the first acknowledgement.
             let is_enough = |input: &[u8]| input.len() >= piece_len + MARK_LEN || input.ends_with(mark);
@@ -182,7 +185,8 @@ impl<'a> Follower<'a> {
         let mut probe = Connection::open(self.source, &mut || self.idle())?;
         // The samples that the cluster has not reached, each with the time at which it was taken.
         let mut ahead = VecDeque::<(Instant, Position)>::new();
-        let (mut next_sample, mut goal) = (Instant::ZERO, None);
+        let mut next_sample = Instant::ZERO;
+        let mut goal = None;
         loop {
             // This also answers `REPLCONF GETACK`, with which the source serves `WAIT`.
             link.send(&write::array(&[b"REPLCONF", b"ACK", position.offset.to_string().as_bytes()]))?;

@@ -58,7 +58,8 @@ impl Importer {
     /// Reads the next piece of the file to import. Keeps the session with the cluster alive while
     /// it waits for input, as it may if the file is a pipe.
     fn read_piece(&mut self, mut file: &File, observer: &mut dyn Observer) -> Result<Vec<u8>, Error> {
-        let (mut piece, mut len) = (vec![0; self.session.piece_len()], 0);
+        let mut piece = vec![0; self.session.piece_len()];
+        let mut len = 0;
         while len < piece.len() {
             let mut input = libc::pollfd { fd: file.as_raw_fd(), events: libc::POLLIN, revents: 0 };
             // SAFETY: the call accesses only this structure.

@@ -2,16 +2,16 @@
 
 use std::time::Duration;
 
-/// The present activity of an [`Importer`](super::Importer).
+/// The current stage of an [`Importer`](super::Importer).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Progress {
-    /// The Redis server from which the data is imported has not begun to send its RDB file yet.
+    /// The source Redis has not started to send its RDB file yet.
     Waiting,
-    /// The RDB file is on its way to the nodes.
+    /// The RDB file is being uploaded to the nodes.
     Uploading {
         /// Bytes of the RDB file that were uploaded to the nodes so far.
         sent: u64,
-        /// Length of the file in bytes, if it is known.
+        /// Size of the file in bytes, if it is known.
         len: Option<u64>,
     },
     /// One node loads the RDB file as a test, to check that the file is valid.
@@ -23,13 +23,14 @@ pub enum Progress {
     },
     /// The cluster applies the replication stream of the source Redis.
     Following {
-        /// Bytes of the source's replication stream that the cluster lacks.
+        /// Bytes of the source's replication stream that the cluster has not applied yet.
         bytes: u64,
         /// Replication lag: the time since the importer first saw that the source Redis had data
-        /// that the cluster still lacks.
+        /// that the cluster has not applied yet.
         delay: Duration,
     },
-    /// The importer has lost the source or the cluster for this reason, and tries again.
+    /// The importer has lost its connection to the source or the cluster, and is retrying. Contains
+    /// the reason.
     Retrying(String),
 }
 
@@ -45,7 +46,7 @@ pub trait Observer {
 /// The reason why an import has stopped.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
-    /// The source or the cluster is out of reach, or busy. Another attempt may succeed.
+    /// The source or the cluster is unreachable or busy. Another attempt may succeed.
     #[error("{0}")]
     Unavailable(String),
     /// The source or the cluster has refused the import, or the data is invalid.

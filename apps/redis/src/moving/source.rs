@@ -54,7 +54,8 @@ pub(super) struct Connection {
 impl Connection {
     /// Connects and authenticates.
     pub(super) fn open(source: &Source, idle: Idle<'_>) -> Result<Self, Error> {
-        let (address, clock) = (source.address.clone(), Clock::new());
+        let address = source.address.clone();
+        let clock = Clock::new();
         let socket = connect(&address)
             .map_err(|error| Error::Unavailable(format!("cannot connect to the source {address}: {error}")))?;
         let mut connection =
@@ -198,7 +199,8 @@ impl Connection {
     }
 
     pub(super) fn unexpected(&self, reply: &str) -> Error {
-        let (address, reply) = (&self.address, reply.escape_default().take(100).collect::<String>());
+        let address = &self.address;
+        let reply = reply.escape_default().take(100).collect::<String>();
         Error::Failed(format!("the source {address} does not answer as a Redis master without TLS does: \"{reply}\""))
     }
 }

@@ -277,7 +277,8 @@ pub fn run(
     std::thread::scope(|scope| {
         let (ended, end) = mpsc::channel();
         for part in 0..options.threads {
-            let (shared, ended) = (&shared, ended.clone());
+            let shared = &shared;
+            let ended = ended.clone();
             scope.spawn(move || {
                 // Sending fails only if the receiver has stopped waiting.
                 _ = ended.send(Worker::new(shared, part).and_then(|worker| worker.run(requests(part).as_mut())));
@@ -317,7 +318,8 @@ fn watch<T>(
 ) {
     let begin = shared.start + shared.options.warm_up;
     let end = begin + shared.options.duration;
-    let (mut begun, mut ended) = (false, false);
+    let mut begun = false;
+    let mut ended = false;
     let answered = || shared.answered.load(Ordering::Relaxed);
     while results.len() < shared.options.threads {
         let now = shared.options.clock.now();
@@ -402,7 +404,8 @@ mod tests {
     fn open_loop_sends_on_schedule_and_reports_the_measured_time() {
         let (server, _echo) = echo();
         let pace = Pace::Open { process: Process::Poisson, rate: 2000.0 };
-        let (warm_up, duration) = (Duration::from_millis(20), Duration::from_millis(200));
+        let warm_up = Duration::from_millis(20);
+        let duration = Duration::from_millis(200);
         let report = load(server, pace, warm_up, duration, None);
         let total = &report.measured.total;
         // 400 expected; six standard deviations are 120. Every due operation is sent, however busy

@@ -334,7 +334,8 @@ impl<'a> Worker<'a> {
     }
 
     fn snapshot(&self) -> (Counts, Duration) {
-        let (mut counts, datapath) = (Counts::default(), self.datapath.inner());
+        let mut counts = Counts::default();
+        let datapath = self.datapath.inner();
         for (index, client) in self.clients.iter().enumerate() {
             let counted = client.core.counters();
             counts.add(&Counts {

@@ -64,8 +64,8 @@ mod tests {
     fn the_unit_does_not_matter_and_too_few_gaps_give_no_result() {
         let gaps = known::exponential(100, 9);
         let scaled: Vec<f64> = gaps.iter().map(|gap| gap * 1e6).collect();
-        let (one, two) =
-            (exponential(&gaps).expect("there are enough gaps"), exponential(&scaled).expect("there are enough gaps"));
+        let one = exponential(&gaps).expect("there are enough gaps");
+        let two = exponential(&scaled).expect("there are enough gaps");
         assert!((one - two).abs() < 1e-9);
         assert_eq!(exponential(&gaps[..GAPS_MIN - 1]), None);
         assert_eq!(exponential(&[0.0; GAPS_MIN]), None);

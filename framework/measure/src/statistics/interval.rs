@@ -18,10 +18,12 @@ pub fn ranks(count: usize, share: f64) -> Option<(usize, usize)> {
     // `below` is P(at most k values below the quantile). The lower rank is the highest one with at
     // most the tail's weight below it. The upper rank is the lowest one with at most the tail's
     // weight from there on.
-    let (ln_in, ln_out) = (share.ln(), (1.0 - share).ln());
+    let ln_in = share.ln();
+    let ln_out = (1.0 - share).ln();
     let mut ln_choose = 0.0;
     let mut below = 0.0;
-    let (mut lower, mut upper) = (None, None);
+    let mut lower = None;
+    let mut upper = None;
     for k in 0..=count {
         if k > 0 {
             ln_choose += ((count - k + 1) as f64).ln() - (k as f64).ln();

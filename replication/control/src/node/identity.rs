@@ -62,7 +62,9 @@ impl Unidentified {
         entry: &NodeEntry,
         versions: &Arc<Versions>,
     ) -> Result<Self, StartError> {
-        let (group, node, durability) = (GroupId(config.group), entry.node(), config.durability());
+        let group = GroupId(config.group);
+        let node = entry.node();
+        let durability = config.durability();
         let start = StartConfig {
             group,
             node,

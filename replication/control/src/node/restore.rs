@@ -103,7 +103,8 @@ pub fn restore(
     }
     let newest = backup.list().last().copied().ok_or(RestoreNodeError::Empty)?;
     let backup = backup.open(newest.id)?.ok_or(RestoreNodeError::Empty)?;
-    let (first, store) = (config.first_membership(), store_config(safety));
+    let first = config.first_membership();
+    let store = store_config(safety);
     let engines = storage::engines()?;
     let tables = |directory: &Path| Tables::files(engines, directory, &Default::default(), false);
     hovercraft_storage::restore::restore(&path, (group, node), &first, backup, (&store, &tables)).map_err(|error| {

@@ -119,7 +119,8 @@ pub fn gateway(config: &ClusterConfig) -> Result<StartedRole, RoleStartError> {
     let at = RoleAddress { advertised: section.address, name: config.names.gateway.clone(), listen: section.listen };
     let socket = at.bind("gateway.address", "gateway.listen")?;
     config.request_fan_out().configure_sender(&socket, config.ttl)?;
-    let (address, permits_plain) = (section.address, config.sessionless_clients);
+    let address = section.address;
+    let permits_plain = config.sessionless_clients;
     let protector = move |keys: &Keys| keys.gateway(address, permits_plain);
     let options = options(config, 0);
     let attached = vec![Attachment::new(&config.request_fan_out(), &socket, Some(config.ttl))];
@@ -138,7 +139,8 @@ pub fn router(config: &ClusterConfig) -> Result<StartedRole, RoleStartError> {
     let at = RoleAddress { advertised: section.address, name: config.names.router.clone(), listen: section.listen };
     let socket = at.bind("router.address", "router.listen")?;
     let send_as_clients = !router.servers.is_empty();
-    let (address, permits_plain) = (section.address, config.sessionless_clients);
+    let address = section.address;
+    let permits_plain = config.sessionless_clients;
     let protector = move |keys: &Keys| keys.gateway(address, permits_plain);
     let options = RoleOptions { send_as_clients, ..options(config, 0) };
     let run = |options| run_router(router, socket, options);
@@ -193,7 +195,8 @@ pub fn aggregator(configs: &[ClusterConfig]) -> Result<StartedRole, RoleStartErr
         listen: first.aggregator.listen,
     };
     let socket = at.bind("aggregator.address", "aggregator.listen")?;
-    let (mut joined, mut attached) = (Vec::new(), Vec::new());
+    let mut joined = Vec::new();
+    let mut attached = Vec::new();
     // With unicast, the nodes send the aggregator a copy of their messages.
     for config in configs.iter().filter(|config| config.fan_out == FanOut::Auto) {
         let group = config.peer_fan_out();
