@@ -10,7 +10,7 @@
 use std::error::Error;
 use std::time::Duration;
 
-use hovercraft::client::{Client, Outcome};
+use hovercraft::client::Client;
 use hovercraft::config::{ClusterConfig, FanOut, LocalPorts};
 use hovercraft::{Class, Context, NodeId, QueryContext, Service};
 use hovercraft_control::admin::status;
@@ -67,23 +67,15 @@ fn run(config: &ClusterConfig) -> Result<(), Box<dyn Error>> {
     let options = config.client_options();
     let mut client = Client::<Counter>::connect(&options)?;
     for _ in 0..3 {
-        show("increment", client.write(&Request::Add(1)));
+        println!("increment: {}", client.call(&Request::Add(1))?);
     }
-    show("read", client.read(&Request::Get));
+    println!("read: {}", client.call(&Request::Get)?);
 
     let leader = NodeId(status(&options, nodes[0].id())?.leader.try_into()?);
     println!("stopping the leader, {leader}");
     nodes.retain(|node| node.id() != leader); // Dropping a node stops it.
 
-    show("increment", client.write(&Request::Add(1)));
-    show("read", client.read(&Request::Get));
+    println!("increment: {}", client.call(&Request::Add(1))?);
+    println!("read: {}", client.call(&Request::Get)?);
     Ok(())
-}
-
-fn show(what: &str, outcome: Outcome<u64>) {
-    match outcome {
-        Outcome::Ok(count) => println!("{what}: {count}"),
-        Outcome::Unknown => println!("{what}: no reply in time; the operation may or may not have been executed"),
-        other => println!("{what}: {other:?}"),
-    }
 }

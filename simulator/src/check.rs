@@ -69,7 +69,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use history::History;
 use history::linearizability::{self, Model, Verdict as Linearizability};
-use r2p2::client::{Kind as RequestKind, Outcome};
+use r2p2::client::{Class, Outcome};
 use rand::rngs::SmallRng;
 
 pub use crate::probe::CallResult;
@@ -160,7 +160,7 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
     /// Sets the function that builds the probe requests, which are sent after all faults have
     /// ended. By default, probes are generated like all other requests.
     #[doc(hidden)]
-    pub fn probes(mut self, probe: fn(RequestKind) -> Bytes) -> Self {
+    pub fn probes(mut self, probe: fn(Class) -> Bytes) -> Self {
         self.plan.probe = Some(probe);
         self
     }
@@ -315,6 +315,7 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
 
     /// Executes `count` simulated runs on all processors, and returns the first failure. Shrinking
     /// the failed run takes up to a minute.
+    #[must_use = "use `runs` to panic if a run fails"]
     pub fn find(&self, count: u64) -> Option<crate::shell::Failure> {
         crate::shell::find(&Simulation::from(self), self.seed, count)
     }

@@ -61,8 +61,8 @@ impl Action {
         reply: &mut Reply,
     ) -> CallResult {
         match self {
-            Self::Write(request) => machine.apply(context, request, reply),
-            Self::Read(request) => machine.query(context, request, reply),
+            Self::Write(request) => machine.apply(request, context, reply),
+            Self::Read(request) => machine.query(request, context, reply),
             Self::Timer(id) => machine.timer(*id, context),
             Self::SessionOpened(client) => machine.session_opened(*client, context),
             Self::SessionClosed(client, reason) => machine.session_closed(*client, *reason, context),

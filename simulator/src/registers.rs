@@ -103,7 +103,7 @@ impl StateMachine for Registers {
         }
     }
 
-    fn apply(&mut self, _context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
+    fn apply(&mut self, request: &Bytes, _context: &mut Context<'_>, reply: &mut Reply) {
         let Some(request) = Request::decode(request) else { return };
         let (Request::Get(key) | Request::Set(key, _) | Request::Cas(key, ..) | Request::Add(key, _)) = request;
         let before = self.value(key);
@@ -117,7 +117,7 @@ impl StateMachine for Registers {
         reply.write(&answer.to_be_bytes());
     }
 
-    fn query(&self, _context: &QueryContext, request: &Bytes, reply: &mut Reply) {
+    fn query(&self, request: &Bytes, _context: &QueryContext, reply: &mut Reply) {
         self.queries.fetch_add(1, Ordering::Relaxed);
         if let Some(Request::Get(key)) = Request::decode(request) {
             reply.write(&self.value(key).to_be_bytes());

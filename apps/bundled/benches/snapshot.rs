@@ -24,7 +24,7 @@ use hovercraft_control::admin::Operator;
 use hovercraft_core::admin::AdminCommand;
 use hovercraft_core::node::StatusReport;
 use hovercraft_kv::{Kv, Request};
-use hovercraft_runtime::client::{Kind, Outcome, PipelinedClient};
+use hovercraft_runtime::client::{Class, PipelinedClient};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
@@ -112,12 +112,12 @@ fn fill(client: &mut PipelinedClient, pairs: u64) -> Result<(), Box<dyn Error>> 
     let mut next = 0;
     while next < pairs || client.outstanding() > 0 {
         while next < pairs && client.outstanding() < FILLING {
-            client.submit(Kind::Write, &set(next))?;
+            client.submit(&set(next))?;
             next += 1;
         }
         for completion in client.wait(TIMEOUT)? {
-            if !matches!(completion.outcome, Outcome::Ok(_)) {
-                return Err(format!("a write failed while the store was filled: {:?}", completion.outcome).into());
+            if completion.result.is_err() {
+                return Err(format!("a write failed while the store was filled: {:?}", completion.result).into());
             }
         }
     }
@@ -139,11 +139,11 @@ fn measure(
         let is_done = done(client.now().since(began));
         while !is_done && next <= client.now() && client.outstanding() < OUTSTANDING_MAX {
             let key = rng.random_range(0..pairs);
-            let (kind, body) = match rng.random_bool(0.5) {
-                true => (Kind::Write, set(key)),
-                false => (Kind::Read, Request::Get { key: key_of(key) }.encode()),
+            let (class, body) = match rng.random_bool(0.5) {
+                true => (Class::Write, set(key)),
+                false => (Class::Read, Request::Get { key: key_of(key) }.encode()),
             };
-            due.insert(client.submit(kind, &body)?, next);
+            due.insert(client.submit_as(class, &body)?, next);
             next += Duration::from_secs(1) / RATE;
         }
         let is_full = client.outstanding() >= OUTSTANDING_MAX;

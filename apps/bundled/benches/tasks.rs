@@ -8,7 +8,6 @@
 
 use std::borrow::Borrow;
 use std::error::Error;
-use std::fmt::Debug;
 use std::time::{Duration, Instant};
 use std::{env, fs};
 
@@ -21,7 +20,7 @@ use hovercraft_config::{ClusterConfig, FanOut, LocalPorts};
 use hovercraft_core::IntoStateMachine;
 use hovercraft_core::service::Interface;
 use hovercraft_kv::{Kv, Request};
-use hovercraft_runtime::client::Outcome;
+use hovercraft_runtime::client::CallError;
 use serde::{Deserialize, Serialize};
 
 const ROUNDS: usize = 5;
@@ -62,7 +61,7 @@ fn main() -> Result<(), Box<dyn Error>> {
 fn measure<
     Kind,
     S: IntoStateMachine<Kind> + Default,
-    I: Interface<Reply: Send + Debug> + 'static,
+    I: Interface<Reply: Send> + 'static,
     R: Borrow<I::Request> + 'static,
 >(
     name: &str,
@@ -86,7 +85,7 @@ fn measure<
 }
 
 /// Returns the writes per second with bundles and without.
-fn median_rates<I: Interface<Reply: Send + Debug> + 'static, R: Borrow<I::Request> + 'static>(
+fn median_rates<I: Interface<Reply: Send> + 'static, R: Borrow<I::Request> + 'static>(
     config: &ClusterConfig,
     set: fn(String) -> R,
     tasks: u64,
@@ -109,7 +108,7 @@ fn median_rates<I: Interface<Reply: Send + Debug> + 'static, R: Borrow<I::Reques
 
 /// Returns the writes per second of one round.
 #[expect(clippy::disallowed_methods, reason = "a benchmark measures real time")]
-async fn rate<I: Interface<Reply: Send + Debug> + 'static, R: Borrow<I::Request> + 'static>(
+async fn rate<I: Interface<Reply: Send> + 'static, R: Borrow<I::Request> + 'static>(
     options: &ClientOptions,
     set: fn(String) -> R,
     tasks: u64,
@@ -120,13 +119,11 @@ async fn rate<I: Interface<Reply: Send + Debug> + 'static, R: Borrow<I::Request>
         let mut written = 0;
         while written % STRIDE != 0 || began.elapsed() < ROUND {
             let key = format!("user{:012}", (task + written * tasks) % RECORDS);
-            let outcome = client.write(set(key).borrow());
-            match outcome.await {
-                Outcome::Ok(_) => written += 1,
-                other => return Err(format!("a write has ended as {other:?}")),
-            }
+            let reply = client.call(set(key).borrow());
+            reply.await?;
+            written += 1;
         }
-        Ok(written)
+        Ok::<_, CallError>(written)
     };
     let mut written = 0;
     for task in (0..tasks).map(|task| tokio::spawn(write(task, client.clone()))).collect::<Vec<_>>() {

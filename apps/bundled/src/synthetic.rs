@@ -104,12 +104,12 @@ impl StateMachine for Partition {
         }
     }
 
-    fn apply(&mut self, _: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
+    fn apply(&mut self, request: &Bytes, _: &mut Context<'_>, reply: &mut Reply) {
         self.writes += 1;
         Self::execute(request, reply);
     }
 
-    fn query(&self, _: &QueryContext, request: &Bytes, reply: &mut Reply) {
+    fn query(&self, request: &Bytes, _: &QueryContext, reply: &mut Reply) {
         Self::execute(request, reply);
     }
 

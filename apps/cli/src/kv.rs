@@ -7,7 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use clap::Subcommand;
-use hovercraft::client::{Event, Kind, LastError};
+use hovercraft::Class;
+use hovercraft::client::{Event, LastError};
 use hovercraft::command::{ClientArgs, Connection, Failure, from_hex, read_stdin, say, tell, to_hex};
 use hovercraft_commands::command::{EXIT_FAILED, has_stdout_failed, say_value, set_quota};
 use hovercraft_core::applier::MESSAGE_BYTES_MAX;
@@ -307,8 +308,8 @@ struct Store {
 
 impl Store {
     fn ask(&mut self, request: &Request) -> Result<Response, Failure> {
-        let kind = if request.is_read() { Kind::Read } else { Kind::Write };
-        match Response::decode(&self.connection.send(kind, request.encode())?) {
+        let class = if request.is_read() { Class::Read } else { Class::Write };
+        match Response::decode(&self.connection.call_as(class, &request.encode())?) {
             Ok(Response::Error(why)) => Err(Failure::new(why).means("Nothing was changed.")),
             Ok(response) => Ok(response),
             Err(_) => Err(unexpected_reply()),

@@ -188,14 +188,14 @@ impl ParallelMachine for Partition {
     }
 
     /// Registers a watch in every partition. All of them give the same reply.
-    fn apply_across(parts: &mut Parts<Self>, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
+    fn apply_across(parts: &mut Parts<Self>, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
         for partition in parts.iter_mut() {
             reply.clear();
-            partition.apply(context, request, reply);
+            partition.apply(request, context, reply);
         }
     }
 
-    fn query_across(parts: &Parts<Self>, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
+    fn query_across(parts: &Parts<Self>, request: &Bytes, context: &QueryContext, reply: &mut Reply) {
         let response = match Request::decode(request) {
             Ok(Request::Scan { start, end, limit }) => {
                 let ranges = parts.iter().map(|partition| partition.range(&start, end.as_deref(), context.now()));
@@ -204,7 +204,7 @@ impl ParallelMachine for Partition {
             Ok(Request::Quota { bytes: None }) => {
                 Response::Usage { used: parts.iter().map(Self::usage).sum(), quota: context.quota() }
             }
-            _ => return parts[0].query(context, request, reply),
+            _ => return parts[0].query(request, context, reply),
         };
         response.write(|bytes| reply.write(bytes));
     }
@@ -221,7 +221,7 @@ impl StateMachine for Partition {
         matches!(Request::read(request), Ok(Request::Del { .. } | Request::Watch { .. }))
     }
 
-    fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
+    fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
         if self.expiries.may_be_overdue(context.now())
             && let Some(key) = Request::key_in(request).filter(|key| self.expiries.is_overdue(key, context.now()))
         {
@@ -235,7 +235,7 @@ impl StateMachine for Partition {
         response.write(|bytes| reply.write(bytes));
     }
 
-    fn query(&self, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
+    fn query(&self, request: &Bytes, context: &QueryContext, reply: &mut Reply) {
         match Request::read(&request[..]) {
             Ok(Request::Get { key }) => {
                 let value = self.pairs.get_pinned(key).filter(|_| !self.expiries.is_overdue(key, context.now()));

@@ -90,7 +90,7 @@ fn a_scan_never_exceeds_the_limit_of_a_reply() {
     }
     let scan = |start: &Bytes, limit| {
         let mut reply = Reply::new(limit);
-        kv.query(&CONTEXT, &Request::Scan { start: start.clone(), end: None, limit: 1000 }.encode(), &mut reply);
+        kv.query(&Request::Scan { start: start.clone(), end: None, limit: 1000 }.encode(), &CONTEXT, &mut reply);
         assert!(!reply.overflowed(), "{limit}");
         Response::decode(&Bytes::copy_from_slice(reply.as_bytes())).expect("the response is valid")
     };
@@ -268,7 +268,7 @@ fn many_equal_deadlines_take_several_entries_but_no_request_sees_an_expired_valu
     assert_eq!(left.len(), count - Partition::PARTITIONS * BATCH_MAX);
     let read = |request: Request| {
         let mut reply = Reply::new(1000);
-        group.kv.query(&CONTEXT.with_time(group.now), &request.encode(), &mut reply);
+        group.kv.query(&request.encode(), &CONTEXT.with_time(group.now), &mut reply);
         Response::decode(&Bytes::copy_from_slice(reply.as_bytes())).unwrap()
     };
     assert_eq!(read(Request::Get { key: left[0].0.clone() }), Response::Value(None));
@@ -435,7 +435,7 @@ impl Group {
         let context = QueryContext::at(self.index).with_time(self.now);
         let context = client.map_or(context, |client| context.with_client(client));
         let mut reply = Reply::new(64 << 10);
-        self.kv.apply(&mut Context::new(context, &mut self.effects), &request.encode(), &mut reply);
+        self.kv.apply(&request.encode(), &mut Context::new(context, &mut self.effects), &mut reply);
         Response::decode(&Bytes::copy_from_slice(reply.as_bytes())).expect("the response is valid")
     }
 
@@ -464,8 +464,8 @@ const CONTEXT: QueryContext = QueryContext::at(1);
 /// Executes a request as a node does.
 fn execute(kv: &mut Kv, request: &Bytes, reply: &mut Reply) {
     match Kv::classify(request) {
-        Class::Read => kv.query(&CONTEXT, request, reply),
-        Class::Write => kv.apply(&mut Context::new(CONTEXT, &mut Effects::default()), request, reply),
+        Class::Read => kv.query(request, &CONTEXT, reply),
+        Class::Write => kv.apply(request, &mut Context::new(CONTEXT, &mut Effects::default()), reply),
     }
 }
 

@@ -2,10 +2,12 @@
 
 use std::time::Duration;
 
+use hovercraft::Class;
 use hovercraft::Instant;
-use hovercraft::client::{Event, Kind, Outcome, Ticket};
+use hovercraft::client::{Event, Ticket};
 use hovercraft::service::{IntoStateMachine, decode, encode};
 use prerequisites::{is_full_sweep, sample};
+use r2p2::client::Outcome;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use simulator::world::ClockConfig;
@@ -73,7 +75,7 @@ impl Run {
         config.clients = CLIENTS;
         config.node.durable = true;
         config.client.session_expiry = Some(LEASE);
-        config.client.give_up = LEASE / 3;
+        config.client.timeout = LEASE / 3;
         // The difference between two clocks is then at most 0.8 %, less than a claim permits.
         config.clocks =
             ClockConfig { drift_ppm_max: 4000, start_min: Duration::ZERO, start_max: Duration::from_secs(1000) };
@@ -195,7 +197,7 @@ impl Actor {
                 if now >= leaves {
                     self.end_round();
                     let release = Request::Release { name: "a".into() };
-                    self.released = Some(world.client_mut(number).submit(Kind::Write, encode(&release)));
+                    self.released = Some(world.client_mut(number).submit(Class::Write, encode(&release)));
                     return;
                 }
             }
@@ -207,7 +209,7 @@ impl Actor {
             other => panic!("{other:?}"),
         }
         if let Some(request) = self.claim.poll(now) {
-            self.asked = Some(world.client_mut(number).submit(Kind::Write, encode(&request)));
+            self.asked = Some(world.client_mut(number).submit(Class::Write, encode(&request)));
         }
     }
 

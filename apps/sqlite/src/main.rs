@@ -2,7 +2,7 @@
 
 use std::process::ExitCode;
 
-use hovercraft::client::Kind;
+use hovercraft::Class;
 use hovercraft::command::{ClientArgs, Failure, say_bytes, to_hex};
 use hovercraft::rand::Rng;
 use hovercraft::service::{decode, encode};
@@ -22,11 +22,11 @@ struct Sql {
 }
 
 fn sql(Sql { sql, read, client }: Sql) -> Result<ExitCode, Failure> {
-    let (kind, request) = match read {
-        true => (Kind::Read, Request::Read(sql, Vec::new())),
-        false => (Kind::Write, Request::Write(sql, Vec::new())),
+    let (class, request) = match read {
+        true => (Class::Read, Request::Read(sql, Vec::new())),
+        false => (Class::Write, Request::Write(sql, Vec::new())),
     };
-    let reply = client.connect_with(|options| options.service = Some(name()))?.send(kind, encode(&request))?;
+    let reply = client.connect_with(|options| options.service = Some(name()))?.call_as(class, &encode(&request))?;
     let result: Result<Rows, String> = decode(&reply).map_err(Failure::new)?;
     for row in result.map_err(|error| Failure::new(error).means("Nothing was changed."))?.rows {
         let cells = row.into_iter().map(|value| match value {

@@ -7,7 +7,7 @@ use hovercraft::config::{Durability, FanOut, LocalPorts, ReplierChoice};
 use hovercraft::node::RunningNode;
 use hovercraft::rand::Rng;
 use hovercraft::service::{AgreedClock, Effects, decode, encode};
-use hovercraft::{Client, ClusterConfig, Context, NodeId, Outcome, QueryContext, Service, UnixTime, simulator};
+use hovercraft::{CallError, Client, ClusterConfig, Context, NodeId, QueryContext, Service, UnixTime, simulator};
 use hovercraft_control::admin::status;
 use hovercraft_sqlite::Value::{Blob, Integer, Null, Real, Text};
 use hovercraft_sqlite::{Database, RESULT_BYTES_MAX, Request, VALUE_BYTES_MAX, Value, name, vfs};
@@ -240,7 +240,7 @@ impl Cluster {
     fn read_until(&self, counter: &str, before: [u64; 3], sql: &str, expected: &[Vec<Value>]) {
         let mut client = self.client();
         for _ in 0..10_000 {
-            assert_eq!(rows(client.read(&Request::Read(sql.to_owned(), Vec::new()))), expected);
+            assert_eq!(rows(client.call(&Request::Read(sql.to_owned(), Vec::new()))), expected);
             if self.counters(counter).iter().zip(before).all(|(now, before)| *now > before) {
                 return;
             }
@@ -267,9 +267,9 @@ impl Drop for Cluster {
     }
 }
 
-fn rows(outcome: Outcome<<Database as Service>::Reply>) -> Vec<Vec<Value>> {
-    match outcome {
-        Outcome::Ok(Ok(result)) => result.rows,
+fn rows(reply: Result<<Database as Service>::Reply, CallError>) -> Vec<Vec<Value>> {
+    match reply {
+        Ok(Ok(result)) => result.rows,
         other => panic!("the request has failed: {other:?}"),
     }
 }
@@ -279,7 +279,7 @@ fn three_rows_stay_the_same_on_all_nodes_after_restarts() {
     const INSERT: &str = "CREATE TABLE IF NOT EXISTS t (dice, at);
         INSERT INTO t VALUES (random(), julianday()) RETURNING *";
     const SELECT: &str = "SELECT * FROM t";
-    let insert = |cluster: &Cluster| rows(cluster.client().write(&Request::Write(INSERT.to_owned(), Vec::new())));
+    let insert = |cluster: &Cluster| rows(cluster.client().call(&Request::Write(INSERT.to_owned(), Vec::new())));
     let mut cluster = Cluster::new("restart");
     cluster.start(1..=3);
     let mut expected = insert(&cluster);
@@ -311,7 +311,7 @@ fn a_node_with_another_sqlite_is_refused() {
     };
     let mut cluster = Cluster::new("versions");
     cluster.start(1..=3);
-    rows(cluster.client().write(&Request::Write("CREATE TABLE t (a)".to_owned(), Vec::new())));
+    rows(cluster.client().call(&Request::Write("CREATE TABLE t (a)".to_owned(), Vec::new())));
     cluster.assert_every_node_reads("SELECT * FROM t", &[]);
 
     // The running cluster refuses a node without data.

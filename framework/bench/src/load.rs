@@ -47,7 +47,7 @@ pub struct LoadArgs {
     pub duration: Duration,
     /// Timeout of an operation without a reply, in seconds.
     #[arg(long, value_name = "SECONDS", value_parser = super::parse_seconds, default_value = "2", help_heading = "Load")]
-    pub give_up: Duration,
+    pub timeout: Duration,
     /// Seed for arrivals, keys and everything else that is random.
     #[arg(long, value_name = "N", default_value_t = 1, help_heading = "Load")]
     pub seed: u64,
@@ -81,7 +81,7 @@ impl LoadArgs {
     /// Adapts the options of a client to this load.
     pub(crate) fn client(&self, options: ClientOptions) -> ClientOptions {
         let (direct_reads, bundles) = (options.direct_reads && !self.as_in_paper, !self.as_in_paper);
-        ClientOptions { give_up: self.give_up, direct_reads, bundles, ..options }
+        ClientOptions { timeout: self.timeout, direct_reads, bundles, ..options }
     }
 
     /// Options of the load generator.

@@ -63,7 +63,7 @@ pub fn run(args: &Args) -> Result<ExitCode, Failure> {
     let machine = Machine::this();
     let events = Events::listen()?;
     let system = if let Some(server) = args.server {
-        System::plain(server, args.load.give_up)
+        System::plain(server, args.load.timeout)
     } else if let Some(config) = &args.config {
         System::running(config, &args.load)?
     } else {

@@ -164,8 +164,8 @@ impl System {
     }
 
     /// Creates a system for the plain R2P2 server at `address`, which has no sessions.
-    pub(crate) fn plain(address: Address, give_up: Duration) -> Self {
-        Self { name: format!("R2P2 server {address}"), target: Target::Server { address, give_up }, cluster: None }
+    pub(crate) fn plain(address: Address, timeout: Duration) -> Self {
+        Self { name: format!("R2P2 server {address}"), target: Target::Server { address, timeout }, cluster: None }
     }
 
     /// Whether this program has started the system.
@@ -193,7 +193,7 @@ impl System {
         let aggregator = self.cluster.as_ref().and_then(|cluster| cluster.aggregator.as_ref());
         let aggregator = aggregator.and_then(|aggregator| process::processor_time(aggregator.pid()).ok());
         let ids: Vec<u16> = options.nodes.iter().map(|(id, _)| id.0).collect();
-        let options = ClientOptions { give_up: STATUS_TIMEOUT, ..options.clone() };
+        let options = ClientOptions { timeout: STATUS_TIMEOUT, ..options.clone() };
         let reports: Vec<StatusReport> = local::ask_all(&options, &ids).into_iter().filter_map(Result::ok).collect();
         let leader = local::leader_of(&reports);
         Usage { answered, leader, ids, times, aggregator, reports }

@@ -51,7 +51,7 @@ pub trait Workload: Send + Sync {
 }
 
 /// Describes one thread of the load generator, and so its share of the load.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Part {
     /// Number of the thread, from 0.
     pub number: u64,

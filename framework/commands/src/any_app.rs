@@ -10,7 +10,6 @@ use hovercraft_control::node::{self, RunningNode, StoredState, TrialService};
 use hovercraft_core::service::schema::Schema;
 use hovercraft_core::service::{ClientHello, Descriptor, Message};
 use hovercraft_core::{Class, NodeId, StateMachine};
-use hovercraft_runtime::client::Kind;
 use hovercraft_runtime::node::StartError;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
@@ -69,7 +68,7 @@ pub struct Codec {
     /// Converts the text of a request to the bytes that nodes exchange.
     pub parse: fn(&[u8]) -> Result<Bytes, String>,
     /// Tells whether an encoded request reads or writes.
-    pub kind: fn(&Bytes) -> Kind,
+    pub class: fn(&Bytes) -> Class,
     /// Adds an idempotency key to an encoded request. Returns `None` if the service has no such
     /// keys.
     pub with_key: fn(&[u8], &str) -> Option<Bytes>,
@@ -168,7 +167,7 @@ impl AnyApp {
             examine: Vec::new,
             front_end: None,
             codec: Codec {
-                kind: kind::<K, S>,
+                class: class::<K, S>,
                 parse: S::parse,
                 show_reply: S::show_reply,
                 show_event: S::show_event,
@@ -200,7 +199,7 @@ impl AnyApp {
     ) {
         let draw: Draw = Arc::new(move |rng, client| {
             let request = S::encode(draw(rng, client));
-            (kind::<K, S>(&request), request)
+            (class::<K, S>(&request), request)
         });
         self.requests = Some(Arc::clone(&draw));
         let has_own_load = self.checked.is_some() && self.start_recording.is_none();
@@ -224,7 +223,7 @@ impl AnyApp {
         self.json = Some(Codec {
             media_type: "application/json",
             parse: |text| F::encode(from_text(text)?),
-            kind: self.codec.kind,
+            class: self.codec.class,
             with_key: self.codec.with_key,
             show_reply: |reply| to_json(&F::decode_reply(reply)?).map(Bytes::from),
             show_event: |event| to_json(&F::decode_event(event)?).map(Bytes::from),
@@ -316,11 +315,8 @@ impl AnyApp {
 }
 
 /// Whether the service reads or writes when it executes the request.
-fn kind<K, S: Runnable<K>>(request: &Bytes) -> Kind {
+fn class<K, S: Runnable<K>>(request: &Bytes) -> Class {
     let request = &request[..];
     // After a panic only the cluster can say that the request has no effect.
-    match std::panic::catch_unwind(|| <S::Machine as StateMachine>::classify(request)) {
-        Ok(Class::Read) => Kind::Read,
-        Ok(Class::Write) | Err(_) => Kind::Write,
-    }
+    std::panic::catch_unwind(|| <S::Machine as StateMachine>::classify(request)).unwrap_or(Class::Write)
 }

@@ -9,9 +9,8 @@ use bytes::Bytes;
 use hovercraft_config::{ClientOptions, ClusterConfig, limit_look_ups};
 use hovercraft_control::admin::Operator;
 use hovercraft_core::admin::AdminCommand;
-use hovercraft_core::applier::{ONLY_READS, OVER_QUOTA};
 use hovercraft_core::node::QuotaStatus;
-use hovercraft_runtime::client::{Client, Event, Kind, LastError, NotExecuted, Outcome, SubmitError};
+use hovercraft_runtime::client::{Class, Client, Event, Executed, LastError};
 use r2p2::Instant;
 use r2p2_udp::Clock;
 
@@ -25,7 +24,7 @@ use crate::place::find_config;
 pub use crate::signals::{StopSignals, is_ignored};
 
 /// The cluster that a command uses.
-#[derive(clap::Args, Debug)]
+#[derive(clap::Args, Clone, Debug)]
 pub struct ClusterArgs {
     /// Configuration of the cluster [default: that of the cluster started by `hovercraft up`].
     #[arg(long, value_name = "FILE", global = true)]
@@ -33,7 +32,7 @@ pub struct ClusterArgs {
 }
 
 /// Options of a command that sends requests.
-#[derive(clap::Args, Debug)]
+#[derive(clap::Args, Clone, Debug)]
 pub struct ClientArgs {
     #[command(flatten)]
     cluster: ClusterArgs,
@@ -42,12 +41,10 @@ pub struct ClientArgs {
     timeout: Duration,
 }
 
-/// A client for commands. It turns every outcome other than a reply into a `Failure` that explains
-/// it to the user.
+/// A client for commands. It turns every error into a [`Failure`] that explains it to the user.
 #[derive(Debug)]
 pub struct Connection {
     client: Client,
-    timeout: Duration,
 }
 
 impl ClusterArgs {
@@ -71,7 +68,7 @@ impl ClusterArgs {
 impl ClientArgs {
     /// Options of a client of the cluster.
     pub fn options(&self) -> Result<ClientOptions, Failure> {
-        Ok(ClientOptions { give_up: self.timeout, ..self.cluster.load_within(self.timeout)?.client_options() })
+        Ok(ClientOptions { timeout: self.timeout, ..self.cluster.load_within(self.timeout)?.client_options() })
     }
 
     /// Connects to the cluster.
@@ -104,12 +101,12 @@ impl ClientArgs {
         change: impl FnOnce(&mut ClientOptions) -> Result<(), Failure>,
     ) -> Result<Connection, Failure> {
         let (mut options, left) = within(self.timeout, || self.options())?;
-        options.give_up = left;
+        options.timeout = left;
         change(&mut options)?;
         if options.trace_one_in != 0 {
             crate::logging::subscribe(tracing::Level::WARN.into());
         }
-        Ok(Connection { client: Client::connect(&options)?, timeout: self.timeout })
+        Ok(Connection { client: Client::connect(&options)? })
     }
 }
 
@@ -119,45 +116,17 @@ impl Connection {
     /// # Errors
     /// The request got no successful reply. The failure says what that means, and whether it is
     /// safe to retry.
-    pub fn send(&mut self, kind: Kind, request: Bytes) -> Result<Bytes, Failure> {
-        const LOOK: &str = "Read the state before you repeat the command.";
-        let outcome = match self.client.run(kind, &request) {
-            Ok(completion) => completion.outcome,
-            Err(SubmitError::TooLarge { limit, .. }) => Outcome::TooLarge { limit },
-            Err(error) => return Err(Failure::new(error)),
-        };
-        Err(match outcome {
-            Outcome::Ok(reply) => return Ok(reply),
-            Outcome::NotExecuted(NotExecuted::Key(refusal)) => Failure::new(refusal).means("The command was not sent."),
-            Outcome::Unknown if kind == Kind::Read => {
-                self.unknown("The command only reads, so nothing was changed.")
+    pub fn call_as(&mut self, class: Class, request: &[u8]) -> Result<Bytes, Failure> {
+        self.client.call_as(class, request).map_err(|error| {
+            let mut failure = Failure::from(error.clone());
+            if class == Class::Read && error.executed() == Executed::Maybe {
+                failure = failure.means("The command only reads, so nothing was changed.");
             }
-            Outcome::Unknown => {
-                self.unknown("The command may or may not have been executed, and may still be executed later.")
-            }
-            Outcome::NotExecuted(NotExecuted::NeverSent) => self.no_reply(
-                "the command was not executed",
-                "The cluster did not open a session, so the command was not sent. It is safe to repeat it.",
-            ),
-            Outcome::NotExecuted(NotExecuted::Dropped | NotExecuted::Overloaded) => overloaded(),
-            Outcome::NotExecuted(NotExecuted::Refused(reason)) => refused(&reason),
-            Outcome::NotExecuted(other) => refused(&format!("{other:?}")),
-            Outcome::Expired => Failure::new("the session of this client has expired: the outcome is unknown")
-                .means("The command may or may not have been executed.")
-                .todo(LOOK),
-            Outcome::ClusterReplaced => {
-                Failure::new("another cluster has taken the place of the former one: the outcome is unknown")
-                    .means("The former cluster may have executed the command. The new one was restored from a backup, or continues with one node.")
-                    .todo(LOOK)
-            }
-            Outcome::TooLarge { limit } => Failure::new(format!("the request exceeds the limit of {limit} bytes"))
-                .means("The command was not executed.")
-                .todo("Send a shorter request, or raise `limits.request_max` in the configuration of the cluster."),
-            Outcome::ReplyGone => Failure::new("the command was executed, but its reply is lost")
-                .means("The cluster had already evicted the reply from its cache.")
-                .todo("Read the state; do not repeat the command."),
-            Outcome::ServiceError(why) => {
-                Failure::new(format!("the service reported an error: {}", String::from_utf8_lossy(&why)))
+            match error.diagnosis() {
+                Some(diagnosis) => {
+                    failure.todo(format!("Observed: {diagnosis}.\nTo wait longer, use --timeout SECONDS."))
+                }
+                None => failure,
             }
         })
     }
@@ -175,26 +144,6 @@ impl Connection {
     pub fn last_error(&self) -> LastError {
         self.client.last_error()
     }
-
-    fn unknown(&self, means: &str) -> Failure {
-        self.no_reply("the outcome is unknown", means)
-    }
-
-    fn no_reply(&self, outcome: &str, means: &str) -> Failure {
-        match self.last_error() {
-            LastError::Key(refusal) => Failure::new(refusal).means(means),
-            last_error => Failure::new(format!("no reply within {:?}: {outcome}", self.timeout))
-                .means(means)
-                .todo(format!("Observed: {last_error}.\nTo wait longer, use --timeout SECONDS.")),
-        }
-    }
-}
-
-/// Explains that flow control has held a request back or dropped it.
-pub fn overloaded() -> Failure {
-    Failure::new("the cluster did not admit the command in time")
-        .means("The command was not executed. It is safe to repeat it.")
-        .todo("Repeat the command later. `hovercraft doctor` shows whether the cluster is overloaded.")
 }
 
 /// Sets the cluster's quota, as `cluster quota` does.
@@ -218,19 +167,6 @@ pub(crate) fn commit_quota(
         quota.is_explicit.then_some(quota.bytes) == bytes
     })?;
     Ok(quota)
-}
-
-/// Explains that the cluster has refused a request with this reason.
-pub fn refused(reason: &str) -> Failure {
-    let failure = Failure::new(format!("the cluster has refused the command: {reason}"));
-    let todo = if reason.starts_with(ONLY_READS) {
-        "Ask an operator for a key that may write."
-    } else if reason.starts_with(OVER_QUOTA) {
-        "Repeat it when `hovercraft cluster quota` shows a usage below the quota."
-    } else {
-        "Compare this program with the service and the version that `hovercraft status` shows."
-    };
-    failure.means("The command was not executed.").todo(todo)
 }
 
 /// Runs `work`, the part of a command that resolves host names, within the command's `timeout`.

@@ -205,7 +205,7 @@ impl LocalCluster {
 
     /// Status reports of those nodes of `ids` that answer in time.
     pub(crate) fn ask(&self, ids: &[u16]) -> Vec<StatusReport> {
-        let options = ClientOptions { give_up: STATUS_TIMEOUT, ..self.config.client_options() };
+        let options = ClientOptions { timeout: STATUS_TIMEOUT, ..self.config.client_options() };
         ask_all(&options, ids).into_iter().filter_map(Result::ok).collect()
     }
 

@@ -10,7 +10,7 @@ use std::time::Duration;
 use hovercraft_control::admin::OperatorError;
 use hovercraft_control::log_output;
 use hovercraft_core::admin::RefusalReason;
-use hovercraft_runtime::client::ConnectError;
+use hovercraft_runtime::client::{CallError, CallErrorKind, ConnectError, Executed};
 
 use crate::naming::own;
 
@@ -26,7 +26,7 @@ const EXIT_DISK_FULL: u8 = 75;
 const EXIT_INCOMPATIBLE: u8 = 78;
 
 /// Failure of a command: what happened, what it means, and what to do.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Failure {
     code: u8,
     what: String,
@@ -106,6 +106,41 @@ impl Failure {
 impl From<ConnectError> for Failure {
     fn from(error: ConnectError) -> Self {
         Self::new(format!("cannot create a client: {error}"))
+    }
+}
+
+impl From<CallError> for Failure {
+    /// Explains the error to the user of a command: whether the command was executed, and what to do.
+    fn from(error: CallError) -> Self {
+        use CallErrorKind as Kind;
+
+        let reason = error.reason();
+        let failure = match error.kind() {
+            Kind::Refused | Kind::PermissionDenied | Kind::OverQuota => {
+                Self::new(format!("the cluster has refused the command: {reason}"))
+            }
+            Kind::Service => Self::new(format!("the service reported an error: {reason}")),
+            _ => Self::new(reason),
+        };
+        let failure = failure.means(match error.executed() {
+            Executed::No => "The command was not executed.",
+            Executed::Maybe => "The outcome is unknown: the command may have been executed, or may still be.",
+            Executed::Yes => "The command was executed.",
+        });
+
+        if let Some(diagnosis) = error.diagnosis() {
+            return failure.todo(format!("Observed: {diagnosis}."));
+        }
+        let advice = match error.kind() {
+            Kind::Overloaded => "`hovercraft doctor` shows whether the cluster is overloaded.",
+            Kind::PermissionDenied => "Ask an operator for a key that may write.",
+            Kind::OverQuota => "Repeat it when `hovercraft cluster quota` shows a usage below the quota.",
+            Kind::Refused => "Compare this program with the service and the version that `hovercraft status` shows.",
+            Kind::SessionExpired | Kind::ClusterReplaced => "Read the state before you repeat a write.",
+            Kind::ReplyLost => "Read the state; do not repeat the command.",
+            _ => return failure,
+        };
+        failure.todo(advice)
     }
 }
 

@@ -61,8 +61,8 @@ impl Replica {
         }
         let mut context = Context::new(at, &mut self.effects);
         match call {
-            Call::Write(request) => self.machine.apply(&mut context, &Bytes::copy_from_slice(request), &mut reply),
-            Call::Read(request) => self.machine.query(&at, &Bytes::copy_from_slice(request), &mut reply),
+            Call::Write(request) => self.machine.apply(&Bytes::copy_from_slice(request), &mut context, &mut reply),
+            Call::Read(request) => self.machine.query(&Bytes::copy_from_slice(request), &at, &mut reply),
             Call::Timer(id) => self.machine.timer(*id, &mut context),
             Call::SessionOpened(client) => self.machine.session_opened(*client, &mut context),
             Call::SessionClosed(client, reason) => self.machine.session_closed(*client, *reason, &mut context),

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use hovercraft_runtime::client::Kind;
+use hovercraft_runtime::client::Class;
 use rand::rngs::SmallRng;
 
 use crate::output::Failure;
 
 /// Draws a random request for the client with the given number.
-pub type Draw = Arc<dyn Fn(&mut SmallRng, u64) -> (Kind, Bytes) + Send + Sync>;
+pub type Draw = Arc<dyn Fn(&mut SmallRng, u64) -> (Class, Bytes) + Send + Sync>;
 
 /// Returns the error for a `command` that needs random requests, in a program that defines no
 /// generator for them.

@@ -13,20 +13,18 @@ use std::time::Duration;
 use axum::extract::{Path, State};
 use axum::http::StatusCode;
 use axum::{Router, routing};
-use hovercraft::client::NotExecuted;
 use hovercraft::client::{ActsFor, AsyncClient, ClientOptions};
 use hovercraft::config::{FanOut, LocalPorts};
-use hovercraft::{Class, ClusterConfig, Context, NodeId, Outcome, QueryContext, Service};
+use hovercraft::{Class, ClusterConfig, Context, Executed, NodeId, QueryContext, Service};
 use serde::{Deserialize, Serialize};
 
 async fn add(
     State(counter): State<AsyncClient<Counter>>,
     Path(amount): Path<u64>,
 ) -> Result<String, (StatusCode, &'static str)> {
-    match counter.write(&Request::Add(amount)).await {
-        Outcome::Ok(count) => Ok(format!("{count}\n")),
-        Outcome::NotExecuted(NotExecuted::Refused(_)) => Err((StatusCode::CONFLICT, "not executed: refused\n")),
-        Outcome::NotExecuted(_) => Err((StatusCode::SERVICE_UNAVAILABLE, "not executed: try again\n")),
+    match counter.call(&Request::Add(amount)).await {
+        Ok(count) => Ok(format!("{count}\n")),
+        Err(error) if error.executed() == Executed::No => Err((StatusCode::SERVICE_UNAVAILABLE, "not executed\n")),
         _ => Err((StatusCode::GATEWAY_TIMEOUT, "no reply: it may have been executed\n")),
     }
 }

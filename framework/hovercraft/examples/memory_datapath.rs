@@ -16,7 +16,7 @@ use std::time::Duration;
 
 use hovercraft::config::{Address, LocalPorts};
 use hovercraft::datapath::*;
-use hovercraft::{Class, Client, ClusterConfig, Context, Instant, NodeId, Outcome, QueryContext, Service};
+use hovercraft::{Class, Client, ClusterConfig, Context, Instant, NodeId, QueryContext, Service};
 use serde::{Deserialize, Serialize};
 
 /// Number of free frames that a card keeps.
@@ -281,7 +281,7 @@ fn count(config: &ClusterConfig) -> Result<(), Box<dyn Error>> {
     hovercraft::init(config, Duration::from_secs(10))?;
     let mut client = Client::<Counter>::connect(&config.client_options())?;
     for expected in 1..=1000 {
-        assert_eq!(client.write(&1), Outcome::Ok(expected));
+        assert_eq!(client.call(&1), Ok(expected));
         if expected >= 500 && nodes.len() == 3 {
             nodes.iter().position(|node| node.is_leader()).map(|leader| nodes.remove(leader));
         }

@@ -1,5 +1,6 @@
 //! A service that a program runs, and what its commands need to know about it: [`App`].
 
+use std::fmt;
 use std::marker::PhantomData;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -30,6 +31,7 @@ use crate::contents::Contents;
 /// App::new("registers", Registers::default).suggest("status").run()
 /// # }
 /// ```
+#[must_use = "an `App` does nothing until it runs, or is added to a `Program`"]
 pub struct App<S, K> {
     app: AnyApp,
     new: Arc<dyn Fn() -> S + Send + Sync>,
@@ -60,7 +62,6 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
     }
 
     /// Sets the description in the help of `--app`.
-    #[must_use]
     pub fn about(mut self, about: impl Into<String>) -> Self {
         self.app.about = about.into();
         self
@@ -68,7 +69,6 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
 
     /// Sets the command that `up` suggests when the cluster is ready, without the name of the
     /// program [default: `call` with a random request].
-    #[must_use]
     pub fn suggest(mut self, arguments: impl Into<String>) -> Self {
         self.app.suggestion = Some(arguments.into());
         self
@@ -79,7 +79,6 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
     ///
     /// Without this method, [`run`](Self::run) sends random values of the request type. These are
     /// small numbers and short texts.
-    #[must_use]
     pub fn requests(
         mut self,
         draw: impl Fn(&mut SmallRng, u64) -> <S as Subject<K>>::Request + Send + Sync + 'static,
@@ -89,7 +88,6 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
     }
 
     /// Sets a function that adapts the configuration to the service, in `up` and in every node.
-    #[must_use]
     pub fn configure(mut self, configure: fn(&mut ClusterConfig)) -> Self {
         self.app.configure = configure;
         self
@@ -97,7 +95,6 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
 
     /// Sets a function that acquires the resources of a new copy of the service, such as another
     /// process. If it returns an error, the node reports that and does not start.
-    #[must_use]
     pub fn prepare(mut self, prepare: fn(&mut S, &ClusterConfig) -> Result<(), BoxError>) -> Self {
         let new = Arc::clone(&self.new);
         self.app.set_create(move |config| {
@@ -109,7 +106,6 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
 
     /// Sets a function that checks what the service needs of a machine. `doctor` shows its findings
     /// on the machines of the nodes.
-    #[must_use]
     #[doc(hidden)]
     pub fn examine(mut self, examine: fn() -> Vec<Finding>) -> Self {
         self.app.examine = examine;
@@ -121,7 +117,6 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
     /// [command](crate::Program::command) named `command`, with the options `--config FILE --listen
     /// ADDRESS`. The function `client` takes the proxy's TCP port, and returns the client command
     /// line that `up` suggests to the user.
-    #[must_use]
     #[doc(hidden)]
     pub fn front_end(mut self, command: &'static str, client: fn(u16) -> String) -> Self {
         self.app.front_end = Some(FrontEnd { command, client });
@@ -130,7 +125,6 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
 
     /// Adds a workload for `bench`.
     #[cfg(feature = "bench")]
-    #[must_use]
     pub fn workload(mut self, workload: impl Workload + 'static) -> Self {
         self.workloads.push(Box::new(workload));
         self
@@ -139,7 +133,6 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
     /// Sets the workload that the `demo` command generates. The workload includes its own
     /// correctness check. `new` creates it, given the total number of operations that the clients
     /// keep in flight.
-    #[must_use]
     #[doc(hidden)]
     pub fn checked<L: CheckedLoad + 'static>(mut self, new: impl Fn(usize) -> L + Send + Sync + 'static) -> Self {
         self.app.set_checked(Box::new(move |in_flight| Box::new(new(in_flight))));
@@ -148,7 +141,6 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
 
     /// Sets the JSON representation `F` of a service that exchanges raw bytes. The commands `http`
     /// and `call` use it.
-    #[must_use]
     #[doc(hidden)]
     pub fn json<F: JsonForm>(mut self) -> Self {
         self.app.set_json::<F>();
@@ -157,7 +149,6 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
 
     /// Tells the command `bench failover` how to increment and read a counter in this service. The
     /// function `counter` takes a counter's name, and returns the requests for that counter.
-    #[must_use]
     #[doc(hidden)]
     pub fn counter(mut self, counter: fn(&str) -> CounterRequests) -> Self {
         self.app.counter = Some(counter);
@@ -181,7 +172,6 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
     /// # }
     /// ```
     #[cfg(feature = "sim")]
-    #[must_use]
     pub fn simulation(mut self, simulation: impl Into<Simulation>) -> Self {
         self.simulation = Some(simulation.into());
         self
@@ -223,5 +213,11 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
             contents.simulations.of_apps.push((self.app.name.clone(), simulation));
         }
         contents.catalog.apps.push(self.app);
+    }
+}
+
+impl<S, K> fmt::Debug for App<S, K> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("App").field("name", &self.app.name).finish_non_exhaustive()
     }
 }

@@ -5,7 +5,7 @@
 //! ```no_run
 //! use std::process::ExitCode;
 //!
-//! use hovercraft::client::Kind;
+//! use hovercraft::Class;
 //! use hovercraft::command::{ClientArgs, Failure, say};
 //!
 //! /// Print the length of the reply to an empty read.
@@ -16,7 +16,7 @@
 //! }
 //!
 //! fn probe(Probe { client }: Probe) -> Result<ExitCode, Failure> {
-//!     let reply = client.connect()?.send(Kind::Read, "".into())?;
+//!     let reply = client.connect()?.call_as(Class::Read, b"")?;
 //!     if reply.is_empty() {
 //!         return Err(Failure::new("the reply is empty").todo("Write a value first."));
 //!     }

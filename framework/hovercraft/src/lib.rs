@@ -42,7 +42,7 @@
 //! process:
 //!
 //! ```no_run
-//! # use hovercraft::{Class, Client, ClusterConfig, Context, NodeId, Outcome, QueryContext, Service};
+//! # use hovercraft::{Class, Client, ClusterConfig, Context, NodeId, QueryContext, Service};
 //! # #[derive(Default, serde::Serialize, serde::Deserialize)]
 //! # struct Counter(u64);
 //! # #[derive(serde::Serialize, serde::Deserialize)]
@@ -62,13 +62,12 @@
 //! hovercraft::init(&config, std::time::Duration::from_secs(10))?; // only for a new cluster
 //!
 //! let mut client = Client::<Counter>::connect(&config.client_options())?;
-//! match client.write(&Request::Add(1)) {
-//!     Outcome::Ok(count) => println!("the counter is {count}"),
-//!     Outcome::Unknown => println!("no answer in time: the request may have been executed or not"),
-//!     other => println!("{other:?}"),
-//! }
+//! let count = client.call(&Request::Add(1))?;
+//! println!("the counter is {count}");
 //! # drop(nodes); Ok(()) }
 //! ```
+//!
+//! A call without a reply returns a [`CallError`], which says whether the request was executed.
 //!
 //! # Stability
 //! The items in this documentation follow semantic versioning. Hidden items are internal, and so
@@ -83,7 +82,7 @@
 //! | `http` (default) | the command `http` |
 //! | `top` (default) | the command `top` |
 //! | `simulator` | the module `simulator`, for tests of a service |
-//! | `tokio` | `client::AsyncClient` |
+//! | `tokio` | `AsyncClient` |
 //! | `conformance` | `datapath::Suite`, for tests of a datapath |
 //! | `opentelemetry` | the export of spans to a collector |
 //!
@@ -115,8 +114,11 @@ pub use rand;
 
 #[cfg(feature = "program")]
 pub use self::{app::App, program::Program, program::main, versions::check_versions};
+#[cfg(feature = "tokio")]
 #[doc(inline)]
-pub use client::{Client, Outcome};
+pub use client::AsyncClient;
+#[doc(inline)]
+pub use client::{CallError, Client, Executed, Position};
 #[doc(inline)]
 pub use config::ClusterConfig;
 #[cfg(feature = "program")]

@@ -5,7 +5,7 @@
 //! use hovercraft::node::{self, Role};
 //! use hovercraft::{ClusterConfig, NodeId};
 //!
-//! let config = ClusterConfig::load("cluster.toml".as_ref())?;
+//! let config = ClusterConfig::load("cluster.toml")?;
 //! let node = node::start(&config, NodeId(1), "registers", Registers::default())?;
 //!
 //! // The iterator ends when the node stops. Any thread can stop it.

@@ -1,5 +1,6 @@
 //! The program of this process: its name, its services and its own commands.
 
+use std::fmt;
 use std::process::ExitCode;
 
 #[cfg(feature = "bench")]
@@ -41,9 +42,16 @@ pub fn main<K: 'static, S: Runnable<K> + 'static>(name: &str, new: impl Fn() -> 
 ///     .run()
 /// # }
 /// ```
+#[must_use = "a `Program` does nothing until it runs"]
 pub struct Program {
     name: String,
     contents: Contents,
+}
+
+impl fmt::Debug for Program {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Program").field("name", &self.name).finish_non_exhaustive()
+    }
 }
 
 impl Program {
@@ -53,28 +61,24 @@ impl Program {
     }
 
     /// Sets the description at the top of the help. Its first line should be a sentence of its own.
-    #[must_use]
     pub fn about(mut self, about: impl Into<String>) -> Self {
         self.contents.catalog.about = Some(about.into());
         self
     }
 
     /// Sets the version that `--version` prints, usually `env!("CARGO_PKG_VERSION")`.
-    #[must_use]
     pub fn version(mut self, version: &str) -> Self {
         self.contents.catalog.version = Some(version.to_owned());
         self
     }
 
     /// Adds an example to the help: the arguments, and what they do.
-    #[must_use]
     pub fn example(mut self, arguments: impl Into<String>, does: impl Into<String>) -> Self {
         self.contents.catalog.examples.push((arguments.into(), does.into()));
         self
     }
 
     /// Adds a service. The first one is the default; `--app NAME` selects another.
-    #[must_use]
     pub fn app<K: 'static, S: Runnable<K> + 'static>(mut self, app: App<S, K>) -> Self {
         app.add_to(&mut self.contents);
         self
@@ -82,7 +86,6 @@ impl Program {
 
     /// Adds a command. `A` defines its arguments, and its documentation is the help. The help of the
     /// program lists the command before `call`.
-    #[must_use]
     pub fn command<A: clap::Args + 'static>(
         mut self,
         name: &'static str,
@@ -95,7 +98,6 @@ impl Program {
     /// Like [`command`](Self::command), for a command that helps to develop a service. The help lists it
     /// with `sim` and `bench`.
     #[doc(hidden)]
-    #[must_use]
     pub fn development_command<A: clap::Args + 'static>(
         mut self,
         name: &'static str,
@@ -107,7 +109,6 @@ impl Program {
 
     /// Sets the workload that `bench` uses without `--workload` [default: the first one].
     #[cfg(feature = "bench")]
-    #[must_use]
     pub fn workload(mut self, name: impl Into<String>) -> Self {
         self.contents.workloads.default = Some(name.into());
         self
@@ -117,7 +118,6 @@ impl Program {
     /// to offer additional benchmarks.
     #[cfg(feature = "bench")]
     #[doc(hidden)]
-    #[must_use]
     pub fn bench_command(mut self, command: fn(Workloads) -> Command) -> Self {
         self.contents.bench_command = command;
         self
@@ -125,7 +125,6 @@ impl Program {
 
     /// Sets the simulation that `sim` runs without `--app` [default: that of the first service].
     #[cfg(feature = "sim")]
-    #[must_use]
     pub fn simulation(mut self, simulation: impl Into<simulator::Simulation>) -> Self {
         self.contents.simulations.default = Some(simulation.into());
         self

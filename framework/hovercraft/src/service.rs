@@ -20,13 +20,13 @@
 //!     fn classify(request: &[u8]) -> Class {
 //!         if request.starts_with(b"?") { Class::Read } else { Class::Write }
 //!     }
-//!     fn apply(&mut self, _: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
+//!     fn apply(&mut self, request: &Bytes, _: &mut Context<'_>, reply: &mut Reply) {
 //!         match request.strip_prefix(b"+") {
 //!             Some(name) => _ = self.0.put(name, b""),
 //!             None => reply.refuse("a request begins with + or ?"),
 //!         }
 //!     }
-//!     fn query(&self, _: &QueryContext, request: &Bytes, reply: &mut Reply) {
+//!     fn query(&self, request: &Bytes, _: &QueryContext, reply: &mut Reply) {
 //!         reply.write(if self.0.get(&request[1..]).is_some() { b"yes" } else { b"no" });
 //!     }
 //!     fn snapshot(&self) -> Vec<u8> {
@@ -39,8 +39,8 @@
 //! }
 //!
 //! let (mut names, mut effects, mut reply) = (Names::default(), Effects::default(), Reply::new(100));
-//! names.apply(&mut Context::new(QueryContext::at(1), &mut effects), &"+ada".into(), &mut reply);
-//! names.query(&QueryContext::at(1), &"?ada".into(), &mut reply);
+//! names.apply(&"+ada".into(), &mut Context::new(QueryContext::at(1), &mut effects), &mut reply);
+//! names.query(&"?ada".into(), &QueryContext::at(1), &mut reply);
 //! assert_eq!(reply.as_bytes(), b"yes");
 //! ```
 //!
@@ -100,8 +100,8 @@ pub use bytes::Bytes;
 pub use hovercraft_core::service::{
     AgreedClock, BoxError, Bytewise, DecodeError, Descriptor, Effects, Interface, IntoStateMachine, MIGRATION_TIMER,
     Message, Migration, NESTING_MAX, Needs, PARTITIONS_MAX, Parallel, ParallelMachine, ParallelService, Parts, Reply,
-    SnapshotView, StateMachine, TIMERS_MAX, Timeline, Timers, TooManyTimers, Typed, Valuewise, decode, decode_message,
-    encode, partition_of,
+    SnapshotView, StateMachine, TIMERS_MAX, Timeline, Timers, TooManyTimers, Typed, UnixTimeError, Valuewise, decode,
+    decode_message, encode, encoded_len, partition_of,
 };
 
 #[doc(no_inline)]

@@ -1,7 +1,7 @@
 //! Loads of your own for the command `bench`. [`App::workload`](crate::App::workload) adds one.
 //!
 //! ```
-//! use hovercraft::client::Kind;
+//! use hovercraft::Class;
 //! use hovercraft::workload::{Part, Request, Requests, Workload, WorkloadOptions};
 //!
 //! struct Pings;
@@ -20,7 +20,7 @@
 //!
 //! impl Requests for Pings {
 //!     fn draw(&mut self) -> Request {
-//!         Request { kind: Kind::Read, body: "ping".into(), then: None }
+//!         Request { class: Class::Read, body: "ping".into(), then: None }
 //!     }
 //! }
 //! ```

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
 use history::linearizability::increments::Increment;
-use hovercraft_runtime::client::{Kind, NotExecuted, Outcome};
+use hovercraft_runtime::client::{CallError, CallErrorKind, Class, Executed};
 
 use crate::generator::{Ended, Request, Requests};
 use crate::outage::Answered;
@@ -64,14 +64,14 @@ impl Recorded {
 impl Requests for Recorded {
     fn draw(&mut self) -> Request {
         match &mut self.source {
-            Source::Counter { increment, .. } => Request { kind: Kind::Write, body: increment.clone(), then: None },
+            Source::Counter { increment, .. } => Request { class: Class::Write, body: increment.clone(), then: None },
             Source::Any(requests) => requests.draw(),
         }
     }
 
     fn ended(&mut self, ended: &Ended<'_>) {
-        let increment = match ended.outcome {
-            Outcome::Ok(body) => {
+        let increment = match ended.result {
+            Ok(body) => {
                 self.entries.answered.push(Answered { sent: ended.sent, at: ended.at });
                 let Source::Counter { value, .. } = &self.source else { return };
                 match value(body) {
@@ -82,22 +82,26 @@ impl Requests for Recorded {
                     }
                 }
             }
-            Outcome::ReplyGone => Increment::Executed { delta: 1 },
-            Outcome::Unknown | Outcome::Expired | Outcome::ClusterReplaced => Increment::Unknown { delta: 1 },
-            Outcome::NotExecuted(NotExecuted::Refused(reason)) => {
-                self.entries.wrong.get_or_insert_with(|| format!("the cluster refused an increment: {reason}"));
-                return;
-            }
-            Outcome::NotExecuted(_) | Outcome::TooLarge { .. } => return,
-            Outcome::ServiceError(why) => {
-                self.entries
-                    .wrong
-                    .get_or_insert_with(|| format!("the service reported an error: {}", why.escape_ascii()));
-                Increment::Unknown { delta: 1 }
+            Err(error) => {
+                if !is_caused_by_faults(error) {
+                    self.entries.wrong.get_or_insert_with(|| format!("an increment has failed: {error}"));
+                }
+                match error.executed() {
+                    Executed::No => return,
+                    Executed::Maybe => Increment::Unknown { delta: 1 },
+                    Executed::Yes => Increment::Executed { delta: 1 },
+                }
             }
         };
         self.entries.increments.push(increment);
     }
+}
+
+/// Whether the faults of a benchmark can cause `error`. Any other error shows a mistake in its setup.
+fn is_caused_by_faults(error: &CallError) -> bool {
+    let is_transient =
+        matches!(error.kind(), CallErrorKind::Unavailable | CallErrorKind::Overloaded | CallErrorKind::ReplyLost);
+    is_transient || error.executed() == Executed::Maybe
 }
 
 impl Drop for Recorded {
@@ -123,8 +127,13 @@ mod tests {
         let mut increments = Recorded::new(Source::Counter { increment: Bytes::from_static(b"+"), value }, &journal);
         let sent = Instant::from_nanos(1);
         let at = Instant::from_nanos(5);
-        for outcome in [Outcome::Ok("1".into()), Outcome::Unknown, Outcome::ReplyGone, Outcome::TooLarge { limit: 1 }] {
-            increments.ended(&Ended { sent, at, outcome: &outcome });
+        for result in [
+            Ok(Bytes::from_static(b"1")),
+            Err(CallError::new(CallErrorKind::Timeout, Executed::Maybe, "")),
+            Err(CallError::new(CallErrorKind::ReplyLost, Executed::Yes, "")),
+            Err(CallError::new(CallErrorKind::Overloaded, Executed::No, "")),
+        ] {
+            increments.ended(&Ended { sent, at, result: result.as_ref() });
         }
         drop(increments);
         let entries = journal.take();

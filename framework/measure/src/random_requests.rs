@@ -3,14 +3,14 @@
 use std::sync::Arc;
 
 use bytes::Bytes;
-use hovercraft_runtime::client::Kind;
+use hovercraft_runtime::client::Class;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
 use crate::generator::{Request, Requests};
 
 /// Generates a random request for the client with the given number.
-pub type Generate = Arc<dyn Fn(&mut SmallRng, u64) -> (Kind, Bytes) + Send + Sync>;
+pub type Generate = Arc<dyn Fn(&mut SmallRng, u64) -> (Class, Bytes) + Send + Sync>;
 
 /// Random requests, each on behalf of a random client.
 pub struct RandomRequests {
@@ -29,7 +29,7 @@ impl RandomRequests {
 impl Requests for RandomRequests {
     fn draw(&mut self) -> Request {
         let client = self.rng.random_range(0..self.clients.max(1));
-        let (kind, body) = (self.generate)(&mut self.rng, client);
-        Request { kind, body, then: None }
+        let (class, body) = (self.generate)(&mut self.rng, client);
+        Request { class, body, then: None }
     }
 }

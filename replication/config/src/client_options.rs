@@ -62,11 +62,10 @@ pub struct ClientOptions {
     /// The client traces one in every `trace_one_in` operations, or none if this is 0. Use the same
     /// value as the nodes.
     pub trace_one_in: u64,
-    /// Time after which an operation without a reply ends as
-    /// [`Outcome::Unknown`](r2p2::client::Outcome::Unknown).
-    pub give_up: Duration,
+    /// Time after which a call without a reply fails. It includes all waiting and all retransmissions.
+    pub timeout: Duration,
     /// Maximum number of operations in flight. The client queues up to the same number again before
-    /// it returns [`SubmitError::Full`](r2p2::client::SubmitError::Full).
+    /// `submit` fails with [`QueueFull`](hovercraft_core::client::CallErrorKind::QueueFull).
     pub outstanding_max: usize,
     /// Longest request, in bytes.
     pub request_max: usize,
@@ -209,7 +208,7 @@ impl ClientOptions {
             direct_reads: self.direct_reads && self.mode.is_spread(),
             orders_lone_reads: true,
             bundle_max: if self.bundles { r2p2::wire::BUNDLE_MAX.into() } else { 1 },
-            give_up: self.give_up,
+            timeout: self.timeout,
             session_expiry: self.session_expiry,
             acts_for: self.acts_for,
             client_hello: match &self.service {

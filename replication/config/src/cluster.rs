@@ -234,7 +234,8 @@ impl ClusterConfig {
     ///
     /// # Errors
     /// The file cannot be read, another user can change it, or [`ClusterConfig::parse`] fails.
-    pub fn load(path: &Path) -> Result<Self, ConfigError> {
+    pub fn load(path: impl AsRef<Path>) -> Result<Self, ConfigError> {
+        let path = path.as_ref();
         let in_file = |error| ConfigError::InFile { path: path.to_owned(), error: Box::new(error) };
         let text = crate::trusted::read_to_string(path).map_err(|source| {
             source
@@ -900,7 +901,7 @@ impl ClusterConfig {
             direct_reads: self.client.direct_reads,
             bundles: true,
             trace_one_in: self.telemetry.trace_one_in,
-            give_up: Duration::from_millis(self.client.operation_timeout_ms),
+            timeout: Duration::from_millis(self.client.operation_timeout_ms),
             session_expiry: None,
             acts_for: ActsFor::Itself,
             outstanding_max: ClientConfig::default().outstanding_max,

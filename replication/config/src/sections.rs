@@ -303,7 +303,7 @@ section! {
     /// Behaviour of clients.
     #[derive(Copy, Eq)]
     pub struct ClientSection as client {
-        /// Time after which an operation without a reply ends as `Unknown`, in milliseconds.
+        /// Time after which a call without a reply fails, in milliseconds.
         pub operation_timeout_ms: u64 = 10_000, range 1..=HOUR_MS;
         /// Under load, sends reads to single nodes. With `false` all pass through the log, as in the paper.
         pub direct_reads: bool = true, see "../operations/overload.md#direct-reads";

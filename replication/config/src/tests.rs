@@ -66,7 +66,7 @@ fn keys_reach_the_node_applier_and_client_configurations() {
          the node id may differ: the applier computes replicated state"
     );
     let client = config.client_options();
-    assert_eq!((client.mode, client.request_max, client.give_up), (Mode::Raft, 100, Duration::from_millis(77)));
+    assert_eq!((client.mode, client.request_max, client.timeout), (Mode::Raft, 100, Duration::from_millis(77)));
     assert_eq!(client.nodes[2], (NodeId(3), config.nodes[2].requests));
 }
 

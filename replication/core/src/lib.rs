@@ -49,6 +49,8 @@ mod mixing;
 pub mod mutation;
 pub mod node;
 mod panics;
+mod position;
+pub mod reasons;
 pub mod requests;
 mod restore;
 pub mod service;
@@ -64,6 +66,7 @@ pub use id::{ClusterId, GroupId, Incarnation, LogIndex, MemberId, NodeId, Term};
 pub use log::settings::{Settings, Skip};
 pub use membership::{Addresses, Membership};
 pub use node::{Destination, Node, Output};
+pub use position::{ParsePositionError, Position};
 pub use r2p2::Instant;
 pub use service::{
     Class, ClientId, Context, IntoStateMachine, QueryContext, Reply, Service, SessionEnd, SnapshotView, StateMachine,

@@ -18,10 +18,14 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_core::Stream;
 use hovercraft_config::ClientOptions;
-use hovercraft_core::service::Interface;
-use hovercraft_runtime::client::{ConnectError, Connection, LastError, decode_event, decode_reply};
+use hovercraft_core::Position;
+use hovercraft_core::service::{Interface, Service};
+use hovercraft_runtime::client::{
+    CallError, CallErrorKind, ConnectError, Connection, Executed, LastError, decode_event, decode_reply,
+    encode_idempotent,
+};
 use r2p2::Instant;
-use r2p2::client::{Completion, Event, Kind, NotExecuted, Outcome, SubmitError, Ticket};
+use r2p2::client::{Class, Completion, Event, Ticket};
 use r2p2::wire::{INBOX_BYTES, MESSAGE_COST};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
@@ -32,6 +36,12 @@ use tokio::task::AbortHandle;
 /// as missed. The limit is large because one retransmitted message can release the client's whole
 /// inbox at once.
 const FEED_BYTES: usize = 2 * INBOX_BYTES;
+
+/// Reason for the error of a call that the driver task can no longer complete.
+const RUNTIME_ENDED: &str = "the tokio runtime of the client has shut down";
+
+/// The encoded reply to a call, or the reason why there is none.
+type Answer = Result<Bytes, CallError>;
 
 /// A client of the service `S` for asynchronous programs.
 ///
@@ -47,23 +57,24 @@ const FEED_BYTES: usize = 2 * INBOX_BYTES;
 /// most [`ClientOptions::outstanding_max`]. Further calls wait for room, in the order in which they
 /// were first polled. They need no memory beside their own futures.
 ///
-/// All waiting counts towards [`ClientOptions::give_up`]. An operation that an overload has held
-/// back for half of that time is not sent any more, and ends as [`NotExecuted::Overloaded`]. An
-/// operation that was never sent never ends as [`Outcome::Unknown`].
+/// All waiting counts towards [`ClientOptions::timeout`]. An operation that an overload has held
+/// back for half of that time is not sent any more, and fails as [`CallErrorKind::Overloaded`].
+/// The error of an operation that was never sent always says [`Executed::No`].
 ///
 /// # Dropped futures
 /// A future does nothing until it is polled. If it is dropped before it has completed, for example
 /// by a timeout or in `select!`, the client gives the operation up. One that was still waiting is
-/// never executed. One that was sent may have been executed or not, as after [`Outcome::Unknown`].
+/// never executed. One that was sent may have been executed or not, as after [`Executed::Maybe`].
 /// The group may still execute a copy that is on its way, but not after it has executed a later
 /// operation of this client.
 ///
 /// So do not drop the future of a write whose outcome matters. Await it in a task of its own
-/// (`tokio::spawn(client.write(&request))`), which continues if its caller is cancelled.
+/// (`tokio::spawn(client.call(&request))`), which continues if its caller is cancelled. Or use
+/// [`call_idempotent`](Self::call_idempotent), so that you can retry it.
 ///
 /// # Runtime
-/// The client needs a tokio runtime with I/O and time. When that runtime ends, operations in flight
-/// complete as [`Outcome::Unknown`], and those that wait as [`NotExecuted::NeverSent`].
+/// The client needs a tokio runtime with I/O and time. When that runtime shuts down, all calls fail
+/// as [`CallErrorKind::Cancelled`].
 ///
 /// ```no_run
 /// use hovercraft::ClusterConfig;
@@ -71,7 +82,7 @@ const FEED_BYTES: usize = 2 * INBOX_BYTES;
 ///
 /// # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 /// let client = AsyncClient::<bytes::Bytes>::connect(&ClusterConfig::default().client_options())?;
-/// let (first, second) = tokio::join!(client.write(b"increment"), client.write(b"increment"));
+/// let (first, second) = tokio::try_join!(client.call(b"increment"), client.call(b"increment"))?;
 /// println!("{first:?}, {second:?}");
 /// # Ok(()) }
 /// ```
@@ -91,25 +102,32 @@ impl<S: Interface> AsyncClient<S> {
     /// Opens a socket and sends nothing yet. The first operation shows whether the group answers.
     ///
     /// # Errors
-    /// Why no socket can send to the group, and what to do about it.
+    /// If the key file cannot be used, no socket can send to the cluster, or the encoding does not
+    /// support a type of `S`.
     ///
     /// # Panics
     /// Outside of a tokio runtime, or if the runtime has no I/O or no time.
     pub fn connect(options: &ClientOptions) -> Result<Self, ConnectError> {
-        let connection = Connection::open(&options.with_interface::<S>().map_err(ConnectError::Types)?)?;
+        let connection = Connection::open_for::<S>(options)?;
         Ok(Self { driver: Arc::new(Driver::start(connection)?), interface: PhantomData })
     }
 
-    /// Sends a request that may change the service's state, and returns the outcome.
-    pub fn write(&self, request: &S::Request) -> impl Future<Output = Outcome<S::Reply>> + Send + use<S> {
-        self.run(Kind::Write, request)
+    /// Sends a request, and returns the reply. [`classify`](Interface::classify) decides whether it is
+    /// sent as a read or as a write.
+    ///
+    /// The future borrows neither the client nor the request, so it can be spawned.
+    ///
+    /// # Errors
+    /// If there is no reply. [`CallError::executed`] says whether the request was executed anyway.
+    #[must_use = "the request is not sent unless the future is awaited"]
+    pub fn call(&self, request: &S::Request) -> impl Future<Output = Result<S::Reply, CallError>> + Send + use<S> {
+        self.run(S::classify(request), Ok(S::encode_request(request)))
     }
 
-    /// Sends a read-only request, and returns the outcome. Calling this method is only a hint: the
-    /// service decides whether a request is a read or a write. See
-    /// [`Client::read`](hovercraft_runtime::client::Client::read).
-    pub fn read(&self, request: &S::Request) -> impl Future<Output = Outcome<S::Reply>> + Send + use<S> {
-        self.run(Kind::Read, request)
+    /// Returns the position in the log of the latest reply to any clone of this client, or the default
+    /// before the first. See [`Client::position`](hovercraft_runtime::client::Client::position).
+    pub fn position(&self) -> Position {
+        self.driver.shared.state().connection.core().position()
     }
 
     /// Returns a stream of the messages that the service sends to this client. Each subscription
@@ -133,8 +151,9 @@ impl<S: Interface> AsyncClient<S> {
     }
 
     /// Ends the session, so that the service knows at once that this client is gone. Completes when
-    /// the group has confirmed it, after [`ClientOptions::give_up`] at the latest. The next
+    /// the group has confirmed it, after [`ClientOptions::timeout`] at the latest. The next
     /// operation opens another session.
+    #[must_use = "nothing happens unless the future is awaited"]
     pub fn close(&self) -> impl Future<Output = ()> + Send + use<S> {
         self.end(Connection::begin_close)
     }
@@ -145,13 +164,15 @@ impl<S: Interface> AsyncClient<S> {
     /// Use this in a proxy that holds the session on behalf of a remote client, when that client
     /// has vanished. The remote client may still rely on its leases, and a service may end leases
     /// at once when a session is closed.
+    #[must_use = "nothing happens unless the future is awaited"]
     pub fn abandon(&self) -> impl Future<Output = ()> + Send + use<S> {
         self.end(Connection::begin_abandon)
     }
 
     /// Renews the client's session now, or opens one if there is none. Returns whether the cluster
-    /// has confirmed the renewal within [`ClientOptions::give_up`]. If so, the session lasts for
+    /// has confirmed the renewal within [`ClientOptions::timeout`]. If so, the session lasts for
     /// its full expiry time, counted from this call.
+    #[must_use = "nothing happens unless the future is awaited"]
     pub fn renew(&self) -> impl Future<Output = bool> + Send + use<S> {
         let driver = Arc::clone(&self.driver);
         async move {
@@ -161,7 +182,7 @@ impl<S: Interface> AsyncClient<S> {
                 let asked = state.connection.begin_renewal();
                 state.renewing.retain(|(_, caller)| !caller.is_closed());
                 state.renewing.push((asked, renewed));
-                state.connection.core().core().config().give_up
+                state.connection.core().core().config().timeout
             };
             driver.shared.changed.notify_one();
             tokio::time::timeout(timeout, confirmed).await == Ok(Ok(()))
@@ -185,22 +206,59 @@ impl<S: Interface> AsyncClient<S> {
         }
     }
 
-    /// Why the client gets no replies, as far as it can see. Call this after an operation has ended
-    /// without one, or after [`Event::ContactLost`].
+    /// Why the client gets no replies, as far as it can see. Call this after
+    /// [`Event::ContactLost`]; a [`CallError`] already includes it.
     pub fn last_error(&self) -> LastError {
         self.driver.shared.state().connection.last_error()
     }
 
     /// Returns a future that runs one operation. It owns everything that it needs, so that it can
     /// run in a task of its own.
-    fn run(&self, kind: Kind, request: &S::Request) -> impl Future<Output = Outcome<S::Reply>> + Send + use<S> {
-        let (driver, request) = (Arc::clone(&self.driver), S::encode_request(request));
-        async move { decode_reply::<S>(driver.run(kind, request).await) }
+    fn run(
+        &self,
+        class: Class,
+        request: Result<Bytes, CallError>,
+    ) -> impl Future<Output = Result<S::Reply, CallError>> + Send + use<S> {
+        let driver = Arc::clone(&self.driver);
+        async move { decode_reply::<S>(driver.run(class, request?).await?) }
+    }
+}
+
+impl<S: Service> AsyncClient<S> {
+    /// Like [`call`](Self::call), but the cluster executes a write only once for each `key`. See
+    /// [`Client::call_idempotent`](hovercraft_runtime::client::Client::call_idempotent).
+    ///
+    /// # Errors
+    /// As for [`call`](Self::call), or if the key is invalid or was used for a different request.
+    #[must_use = "the request is not sent unless the future is awaited"]
+    pub fn call_idempotent(
+        &self,
+        key: &str,
+        request: &S::Request,
+    ) -> impl Future<Output = Result<S::Reply, CallError>> + Send + use<S> {
+        self.run(<S as Service>::classify(request), encode_idempotent::<S>(key, request))
+    }
+}
+
+impl AsyncClient<Bytes> {
+    /// Like [`call`](Self::call), which sends raw bytes as a write, but with an explicit class. See
+    /// [`Interface::classify`] for its effect.
+    ///
+    /// # Errors
+    /// As for [`call`](Self::call).
+    #[must_use = "the request is not sent unless the future is awaited"]
+    pub fn call_as(
+        &self,
+        class: Class,
+        request: &[u8],
+    ) -> impl Future<Output = Result<Bytes, CallError>> + Send + use<> {
+        self.run(class, Ok(Bytes::copy_from_slice(request)))
     }
 }
 
 /// Stream of the events of a client. [`AsyncClient::subscribe`] returns it.
 #[derive(Debug)]
+#[must_use = "dropping a subscription discards its events"]
 pub struct Subscription<S = Bytes> {
     driver: Arc<Driver>,
     id: u64,
@@ -318,7 +376,7 @@ struct Shared {
 struct State {
     connection: Connection,
     /// The callers of the outstanding operations, sorted by ticket.
-    waiting: VecDeque<(Ticket, oneshot::Sender<Outcome>)>,
+    waiting: VecDeque<(Ticket, oneshot::Sender<Answer>)>,
     /// Callers that wait for the end of the session.
     closing: Vec<oneshot::Sender<()>>,
     /// Callers that wait for a renewal of the session, with the time at which each has asked.
@@ -335,10 +393,10 @@ struct State {
 impl Driver {
     fn start(connection: Connection) -> Result<Self, ConnectError> {
         let socket =
-            connection.socket().and_then(|socket| socket.try_clone_to_owned()).map_err(ConnectError::Runtime)?;
+            connection.socket().and_then(|socket| socket.try_clone_to_owned()).map_err(ConnectError::runtime)?;
         // SAFETY: an `OwnedFd` is open, and names the same file, until it is dropped.
         let socket = unsafe { AsyncFd::register_with_interest(socket, Interest::READABLE) };
-        let socket = socket.map_err(|error| ConnectError::Runtime(error.into()))?;
+        let socket = socket.map_err(|error| ConnectError::runtime(error.into()))?;
         let room = Semaphore::new(connection.core().core().config().outstanding_max);
         let state = State {
             connection,
@@ -354,17 +412,14 @@ impl Driver {
         Ok(Self { shared, task })
     }
 
-    async fn run(&self, kind: Kind, request: Bytes) -> Outcome {
+    async fn run(&self, class: Class, request: Bytes) -> Answer {
         let (_permit, waited) = self.shared.wait_for_room().await;
-        match Operation::submit(&self.shared, kind, request, waited) {
-            Ok(mut operation) => {
-                // Without a driver task nothing answers any more.
-                let outcome = (&mut operation.answer).await.unwrap_or(Outcome::Unknown);
-                operation.has_ended = true;
-                outcome
-            }
-            Err(outcome) => outcome,
-        }
+        let mut operation = Operation::submit(&self.shared, class, request, waited)?;
+        let answer = (&mut operation.answer).await;
+        operation.has_ended = true;
+
+        // Without a driver task nothing answers any more.
+        answer.unwrap_or_else(|_| Err(CallError::new(CallErrorKind::Cancelled, Executed::Maybe, RUNTIME_ENDED)))
     }
 }
 
@@ -417,10 +472,7 @@ impl Drop for EndOnDrop {
     fn drop(&mut self) {
         let mut state = self.0.state();
         state.has_ended = true;
-        // The core knows which operations were never sent.
-        let tickets: Vec<Ticket> = state.waiting.iter().map(|(ticket, _)| *ticket).collect();
-        let completions = state.connection.give_up(tickets);
-        state.complete(completions);
+        state.cancel_all(RUNTIME_ENDED);
         state.waiting.clear();
         state.closing.clear();
         state.renewing.clear();
@@ -434,11 +486,13 @@ impl State {
     /// Sends and receives, and passes completions and events to their callers. Returns the longest
     /// time that may pass until the next call.
     fn turn(&mut self) -> Duration {
-        let completions = self.connection.poll().unwrap_or_else(|error| {
-            tracing::warn!(%error, "the client's socket has failed");
-            self.connection.give_up(self.waiting.iter().map(|(ticket, _)| *ticket))
-        });
-        self.complete(completions);
+        match self.connection.poll() {
+            Ok(completions) => self.complete(completions),
+            Err(error) => {
+                tracing::warn!(%error, "the client's socket has failed");
+                self.cancel_all(&format!("the client's socket has failed: {error}"));
+            }
+        }
         if !self.feeds.is_empty() && self.deliver_events() {
             // The acknowledgement. A failed socket is noticed by the next turn.
             _ = self.connection.flush();
@@ -469,7 +523,7 @@ impl State {
 
     /// Removes and returns the channel on which the caller of `ticket` waits. It tries the front of
     /// the queue first, because most operations end in the order of their tickets.
-    fn take_caller(&mut self, ticket: Ticket) -> Option<oneshot::Sender<Outcome>> {
+    fn take_caller(&mut self, ticket: Ticket) -> Option<oneshot::Sender<Answer>> {
         let is_first = self.waiting.front()?.0 == ticket;
         let at = if is_first { 0 } else { self.waiting.binary_search_by_key(&ticket, |(of, _)| *of).ok()? };
         self.waiting.remove(at).map(|(_, caller)| caller)
@@ -479,7 +533,16 @@ impl State {
         for completion in completions {
             if let Some(caller) = self.take_caller(completion.ticket) {
                 // The caller may have dropped its future.
-                _ = caller.send(completion.outcome);
+                _ = caller.send(self.connection.result(completion.outcome));
+            }
+        }
+    }
+
+    /// Ends all operations because of `reason`. The core knows which of them were never sent.
+    fn cancel_all(&mut self, reason: &str) {
+        for completion in self.connection.give_up(self.waiting.iter().map(|(ticket, _)| *ticket)) {
+            if let Some(caller) = self.take_caller(completion.ticket) {
+                _ = caller.send(self.connection.result_of_cancelled(completion.outcome, reason));
             }
         }
     }
@@ -489,7 +552,7 @@ impl State {
 struct Operation<'a> {
     shared: &'a Shared,
     ticket: Ticket,
-    answer: oneshot::Receiver<Outcome>,
+    answer: oneshot::Receiver<Answer>,
     has_ended: bool,
 }
 
@@ -498,17 +561,14 @@ impl<'a> Operation<'a> {
     /// a free slot, and counts towards the operation's timeout.
     ///
     /// # Errors
-    /// The operation's final outcome, if it is too large or the client has ended.
-    fn submit(shared: &'a Shared, kind: Kind, request: Bytes, waited: Duration) -> Result<Self, Outcome> {
+    /// The request is too large, or the client's runtime has shut down.
+    fn submit(shared: &'a Shared, class: Class, request: Bytes, waited: Duration) -> Result<Self, CallError> {
         let mut state = shared.state();
         if state.has_ended {
-            return Err(Outcome::NotExecuted(NotExecuted::NeverSent));
+            return Err(CallError::new(CallErrorKind::Cancelled, Executed::No, RUNTIME_ENDED));
         }
-        let ticket = match state.connection.submit_after(waited, kind, request) {
-            Ok(ticket) => ticket,
-            Err(SubmitError::TooLarge { limit, .. }) => return Err(Outcome::TooLarge { limit }),
-            Err(SubmitError::Full { .. }) => unreachable!("the semaphore has as many permits as the client has room"),
-        };
+
+        let ticket = state.connection.submit_after(waited, class, request)?;
         let (caller, answer) = oneshot::channel();
         state.waiting.push_back((ticket, caller));
         shared.changed.notify_one();

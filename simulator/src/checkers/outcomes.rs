@@ -5,11 +5,13 @@
 //! - A reply of one packet ends its operation at once.
 //! - An operation that was sent never ends as unsent. A DROP proves that it was not executed only
 //!   if it has no session, so such a request is sent once.
+//! - The client's position covers each operation in a session that it knows to be executed.
 //! - No operation stays in flight when the client has changed to another cluster.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use hovercraft_core::Position;
 use r2p2::client::{Completion, NotExecuted, Outcome, Ticket};
 use r2p2::wire::{Header, MessageType, ReplyStatus};
 use r2p2::{Address, Instant};
@@ -80,6 +82,25 @@ impl Outcomes {
             }
         }
         self.arrived = Some((from, packet.clone()));
+    }
+
+    /// Checks the client's `position` at a completion, before that is passed to [`ended`](Self::ended).
+    /// [`super::replies`] checks that the nodes name the right entry in each response.
+    ///
+    /// # Errors
+    /// The operation was executed, but a replica at `position` need not have executed it.
+    pub fn check_position(&self, completion: &Completion, position: Position) -> Result {
+        let Some((request, _)) = self.sent.get(&completion.ticket) else { return Ok(()) };
+        let is_executed = matches!(completion.outcome, Outcome::Ok(_) | Outcome::ServiceError(_) | Outcome::ReplyGone);
+        if !is_executed || request.extensions.session.is_none() {
+            return Ok(());
+        }
+
+        let is_of_cluster = request.extensions.cluster.is_none_or(|cluster| cluster == position.cluster().0);
+        if is_of_cluster && completion.entry_index.is_none_or(|index| index <= position.index()) {
+            return Ok(());
+        }
+        self.violation(format!("is at {position} after {:?} at entry {:?}", completion.ticket, completion.entry_index))
     }
 
     /// Checks the completion of an operation.

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 use r2p2::Instant;
-use r2p2::client::{Kind, Ticket};
+use r2p2::client::{Class, Ticket};
 use r2p2::wire::{Header, MessageType};
 
 use super::recent::bound;
@@ -20,7 +20,7 @@ use crate::bundles;
 #[derive(Debug)]
 pub struct OwnFate {
     client: usize,
-    open: BTreeMap<Ticket, (Kind, Bytes, Instant)>,
+    open: BTreeMap<Ticket, (Class, Bytes, Instant)>,
     deadlines: BTreeSet<(Instant, Ticket)>,
     /// Session id and seq of each operation that was sent.
     names: BTreeMap<Ticket, (u64, u64)>,
@@ -33,8 +33,8 @@ impl OwnFate {
     }
 
     /// Records an operation that the client has accepted.
-    pub fn submitted(&mut self, ticket: Ticket, kind: Kind, body: Bytes, deadline: Instant) {
-        self.open.insert(ticket, (kind, body, deadline));
+    pub fn submitted(&mut self, ticket: Ticket, class: Class, body: Bytes, deadline: Instant) {
+        self.open.insert(ticket, (class, body, deadline));
         self.deadlines.insert((deadline, ticket));
     }
 
@@ -76,8 +76,8 @@ impl OwnFate {
                 Some(Some((_, body, _))) if !body.starts_with(payload) || header.last && body != payload => {
                     "with another body"
                 }
-                Some(Some((kind, ..))) if first_kind.get_or_insert(*kind) != kind => {
-                    "with operations of the other kind"
+                Some(Some((class, ..))) if first_kind.get_or_insert(*class) != class => {
+                    "with operations of the other class"
                 }
                 Some(_) => continue,
             };

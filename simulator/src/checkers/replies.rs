@@ -71,14 +71,14 @@ impl Contents {
     }
 
     /// Returns the reply that the session table gives to a retransmission of `request`, or `None`
-    /// if it gives none.
-    fn of_table(request: &RequestHead, applier: &Applier) -> Option<Self> {
+    /// if it gives none. `latest` is the index that stands in for that of an evicted reply.
+    fn of_table(request: &RequestHead, latest: LogIndex, applier: &Applier) -> Option<Self> {
         let Session { client, seq, .. } = request.session?;
         Some(match applier.sessions().lookup(client, request.key, seq) {
             Lookup::Executed(Remembered::Reply(reply)) => {
                 Self { index: Some(reply.index), status: Some(reply.status), body: Some(reply.body) }
             }
-            Lookup::Executed(Remembered::Gone) => Self::of_status(None, Some(ReplyStatus::ReplyGone)),
+            Lookup::Executed(Remembered::Gone) => Self::of_status(Some(latest), Some(ReplyStatus::ReplyGone)),
             Lookup::Executed(Remembered::Refused) => Self::of_status(None, Some(ReplyStatus::Refused)),
             // A later entry may still open a session with a greater id.
             Lookup::NoSession if client > 0 && client <= applier.applied() => {
@@ -102,7 +102,7 @@ impl Replies {
             Work::Apply(operation) => self.applied(operation, effect, calls, applier),
             Work::Query { request, body, .. } if effect == Effect::Queried => self.read(request, body, calls, applier),
             Work::Query { request, .. } | Work::RetransmitReply { request } => {
-                self.owe(request, request.client, Contents::of_table(request, applier));
+                self.owe(request, request.client, Contents::of_table(request, applier.last_begun(), applier));
                 Ok(())
             }
             Work::ReplyAt(index, address) => {
@@ -126,9 +126,8 @@ impl Replies {
         let made = call_of(&request, action, calls, applier)?;
         let contents = match effect {
             Effect::Wrote | Effect::Queried => Some(Contents::of_call(index, made)),
-            Effect::Duplicate => Contents::of_table(&request, applier),
-            Effect::Refused => Some(Contents::of_status(Some(index), Some(ReplyStatus::Refused))),
-            Effect::Skipped => Some(Contents::of_status(Some(index), Some(ReplyStatus::ServiceError))),
+            Effect::Duplicate => Contents::of_table(&request, index, applier),
+            Effect::Refused | Effect::Skipped => Some(Contents::of_status(Some(index), Some(ReplyStatus::Refused))),
             Effect::Expired => Some(Contents::of_status(Some(index), Some(ReplyStatus::Expired))),
             Effect::SessionOpened => {
                 request.session = request.session.map(|nonce| Session { client: index, ..nonce });
@@ -253,6 +252,7 @@ fn call_of<'a>(
         invariant!(call.context.is_operator() == operates, "the service sees the rights of the caller");
         invariant!(call.context.now() == applier.sessions().time(), "a request sees the present log time");
         invariant!(call.reply_max == applier.settings().reply_max, "a reply has the limit of the settings");
+        invariant!(call.context.reply_max() == call.reply_max, "the service sees the limit of its reply");
     }
     Ok(made)
 }

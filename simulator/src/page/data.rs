@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use hovercraft_core::consensus::Role;
 use r2p2::Instant;
-use r2p2::client::Kind;
+use r2p2::client::Class;
 use r2p2::server::Via;
 use r2p2::wire::{Header, MessageType};
 use serde_json::{Value, json};
@@ -159,13 +159,13 @@ fn operations(recording: &Recording, places: &BTreeMap<Party, usize>) -> Vec<Val
         .operations()
         .enumerate()
         .map(|(number, operation)| {
-            let Operation { client, ticket, kind, call, end, .. } = operation;
+            let Operation { client, ticket, class, call, end, .. } = operation;
             let completion = end.as_ref().map(|(_, completion)| completion);
             json!({
                 "number": number,
                 "process": places[&Party::Client(*client)],
                 "ticket": ticket.0,
-                "kind": if *kind == Kind::Read { "read" } else { "write" },
+                "kind": if *class == Class::Read { "read" } else { "write" },
                 "call": call.as_nanos(),
                 "end": end.as_ref().map(|(at, _)| at.as_nanos()),
                 "asks": recording.request(operation),

@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
 
 use bytes::Bytes;
-use r2p2::client::{Completion, Kind, Ticket};
+use r2p2::client::{Class, Completion, Ticket};
 use r2p2::{Address, Instant};
 
 pub use crate::event::Fate;
@@ -201,12 +201,12 @@ impl Recording {
     }
 
     /// Records that a client invokes an operation.
-    pub fn invoked(&mut self, at: Instant, client: usize, ticket: Ticket, kind: Kind, body: Bytes) {
+    pub fn invoked(&mut self, at: Instant, client: usize, ticket: Ticket, class: Class, body: Bytes) {
         if make_room(&mut self.operations, self.config.moments_max) {
             self.left_out.operations += 1;
         }
         self.open.insert((client, ticket), self.left_out.operations + self.operations.len() as u64);
-        self.operations.push_back(Operation { client, ticket, kind, body, call: at, end: None });
+        self.operations.push_back(Operation { client, ticket, class, body, call: at, end: None });
     }
 
     /// Records that an operation ends.

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use r2p2::Instant;
-use r2p2::client::{Completion, Kind, NotExecuted, Outcome, Ticket};
+use r2p2::client::{Class, Completion, NotExecuted, Outcome, Ticket};
 
 /// Request and outcome of one operation.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -12,7 +12,7 @@ pub struct Operation {
     /// The client's handle for the operation.
     pub ticket: Ticket,
     /// Whether the client considers the operation a read or a write.
-    pub kind: Kind,
+    pub class: Class,
     /// Request body.
     pub body: Bytes,
     /// Time of the invocation.
@@ -45,7 +45,6 @@ pub(super) fn outcome(outcome: &Outcome, reply: fn(&[u8]) -> String) -> String {
         Outcome::NotExecuted(NotExecuted::NeverSent) => "not executed: never sent".to_owned(),
         Outcome::NotExecuted(NotExecuted::Key(_)) => "not executed: key refused".to_owned(),
         Outcome::NotExecuted(NotExecuted::Refused(reason)) => format!("not executed: {reason}"),
-        Outcome::NotExecuted(other) => format!("not executed: {other:?}"),
         Outcome::Unknown => "unknown".to_owned(),
         Outcome::Expired => "session expired".to_owned(),
         Outcome::ClusterReplaced => "another cluster has replaced this one".to_owned(),

@@ -48,7 +48,7 @@ fn the_oldest_records_are_dropped_first_and_counted() {
     for id in 1..=5 {
         send(&mut recording, id);
         happen(&mut recording, id, EventKind::Killed(id as u16));
-        recording.invoked(at(id), 0, Ticket(id), Kind::Write, Bytes::new());
+        recording.invoked(at(id), 0, Ticket(id), Class::Write, Bytes::new());
     }
     // Records that are gone must not be mistaken for those that are left.
     happen(&mut recording, 9, ends(1, Fate::Lost(at(9))));

@@ -99,6 +99,8 @@ pub struct Failure {
     command: String,
 }
 
+impl std::error::Error for Failure {}
+
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Shrunk { case, report, tried, .. } = &self.shrunk;

@@ -131,7 +131,7 @@ impl WorldConfig {
         let client = ClientConfig {
             retransmit_min: Duration::from_millis(2),
             retransmit_max: Duration::from_millis(100),
-            give_up: Duration::from_secs(5),
+            timeout: Duration::from_secs(5),
             ..ClientConfig::default()
         };
         Self {

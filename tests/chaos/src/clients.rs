@@ -33,7 +33,7 @@ pub fn start(setup: &Setup, options: &ClientOptions, clock: Clock) -> Clients {
         // Client 0 sends the final reads, which must not time out early.
         let short_timeout = Duration::from_millis(stream(seed, "client", number).random_range(300..3_000));
         Ok(ClientOptions {
-            give_up: if number.is_multiple_of(2) { LONG_TIMEOUT } else { short_timeout },
+            timeout: if number.is_multiple_of(2) { LONG_TIMEOUT } else { short_timeout },
             ..options.clone()
         })
     };

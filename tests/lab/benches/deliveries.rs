@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_core::Timing;
-use r2p2::client::Kind;
+use r2p2::client::Class;
 use r2p2::{Address, Instant};
 use simulator::network::Network;
 use simulator::registers::Request;
@@ -166,11 +166,11 @@ impl Cluster {
     fn submit(&mut self, client: usize) {
         self.submitted += 1;
         let register = self.submitted % 1000;
-        let (kind, request) = match self.submitted % 4 {
-            0 => (Kind::Read, Request::Get(register)),
-            _ => (Kind::Write, Request::Add(register, 1)),
+        let (class, request) = match self.submitted % 4 {
+            0 => (Class::Read, Request::Get(register)),
+            _ => (Class::Write, Request::Add(register, 1)),
         };
-        self.world.client_mut(client).submit(kind, request.encode());
+        self.world.client_mut(client).submit(class, request.encode());
     }
 }
 

@@ -25,7 +25,7 @@ use std::time::Duration;
 use hovercraft_core::client::AROUND_GATEWAY_AFTER;
 use hovercraft_multicast::gateway::GatewayConfig;
 use lab::overload::{Measurement, Setup, Trial};
-use r2p2::client::Kind;
+use r2p2::client::Class;
 use r2p2::congestion::TARGET_DELAY;
 
 const US: Duration = Duration::from_micros(1);
@@ -45,10 +45,10 @@ struct Row {
 
 impl Row {
     /// Creates a row. `variant` names the changes that the caller makes to the setup.
-    fn new(variant: &str, clients: usize, service_time: Duration, give_up: Duration, load: f64) -> Self {
+    fn new(variant: &str, clients: usize, service_time: Duration, timeout: Duration, load: f64) -> Self {
         let mut setup = Setup::new(1, clients, service_time).as_shipped();
-        setup.world.client.give_up = give_up;
-        let name = format!("{variant} {clients}c {service_time:?} {give_up:?} x{load}").replace('µ', "u");
+        setup.world.client.timeout = timeout;
+        let name = format!("{variant} {clients}c {service_time:?} {timeout:?} x{load}").replace('µ', "u");
         let cluster = format!("{variant} {} {service_time:?}", clients.min(16));
         Self { name, cluster, setup, load, has_goals: false }
     }
@@ -58,25 +58,25 @@ fn rows() -> Vec<Row> {
     let mut rows = Vec::new();
     for service_time in [US, 100 * US, MS] {
         for clients in [1, 4, 200, 10_000] {
-            for (give_up, load) in
+            for (timeout, load) in
                 [SHORT_TIMEOUT, LONG_TIMEOUT].into_iter().flat_map(|at| [0.8, 1.5, 3.0, 10.0].map(|x| (at, x)))
             {
                 let has_goals = clients >= 4 && (clients <= 200 || service_time == US);
-                rows.push(Row { has_goals, ..Row::new("writes", clients, service_time, give_up, load) });
+                rows.push(Row { has_goals, ..Row::new("writes", clients, service_time, timeout, load) });
             }
         }
     }
-    let mut add = |variant: &str, clients, service_time, give_up, change: &dyn Fn(&mut Setup)| {
+    let mut add = |variant: &str, clients, service_time, timeout, change: &dyn Fn(&mut Setup)| {
         for load in [0.8, 3.0] {
-            let mut row = Row::new(variant, clients, service_time, give_up, load);
+            let mut row = Row::new(variant, clients, service_time, timeout, load);
             change(&mut row.setup);
             rows.push(row);
         }
     };
     for clients in [4, 200] {
-        add("reads", clients, 100 * US, SHORT_TIMEOUT, &|setup| setup.kind = Kind::Read);
+        add("reads", clients, 100 * US, SHORT_TIMEOUT, &|setup| setup.class = Class::Read);
         add("ordered-reads", clients, 100 * US, SHORT_TIMEOUT, &|setup| {
-            (setup.kind, setup.world.client.direct_reads) = (Kind::Read, false);
+            (setup.class, setup.world.client.direct_reads) = (Class::Read, false);
         });
         add("unbundled", clients, US, SHORT_TIMEOUT, &|setup| setup.world.client.bundle_max = 1);
         add("disk-5ms", clients, 100 * US, LONG_TIMEOUT, &|setup| {
@@ -191,7 +191,7 @@ fn goals() -> Vec<Goal> {
         }),
         Goal::at_most("back to normal, in s", 2.0, |row, _, results| {
             let seconds = results.trial.recovery.map_or(f64::INFINITY, |time| time.as_secs_f64());
-            (row.setup.world.client.give_up == SHORT_TIMEOUT).then_some(seconds)
+            (row.setup.world.client.timeout == SHORT_TIMEOUT).then_some(seconds)
         }),
         Goal::at_most("throughput and p50 at 80 % load, % worse", 3.0, |_, _, results| {
             Some(percent_worse(&results.trial.loaded, results.uncontrolled.as_ref()?))

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use hovercraft_core::Mode;
 use lab::fuzz::{mutate, with_seeds};
 use r2p2::Address;
-use r2p2::client::Kind;
+use r2p2::client::Class;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use simulator::registers::Request;
@@ -70,7 +70,7 @@ fn run(seed: u64) {
     let seen = Seen::default();
     let heard = Rc::clone(&seen);
     world.network_mut().lose_when(move |flight| {
-        let is_internal = flight.packet.get(2).is_some_and(|kind| kind >> 4 == 7);
+        let is_internal = flight.packet.get(2).is_some_and(|class| class >> 4 == 7);
         if let (Some(from), Some(to)) = (address(flight.from, is_internal), address(flight.to, is_internal)) {
             let mut heard = heard.borrow_mut();
             if heard.len() >= SEEN_MAX {
@@ -94,8 +94,8 @@ fn run(seed: u64) {
         }
         if step % 3 == 0 {
             for client in 0..3 {
-                _ = world.client_mut(client).try_submit(Kind::Write, Request::Add(rng.random_range(0..5), 1).encode());
-                _ = world.client_mut(client).try_submit(Kind::Read, Request::Get(1).encode());
+                _ = world.client_mut(client).try_submit(Class::Write, Request::Add(rng.random_range(0..5), 1).encode());
+                _ = world.client_mut(client).try_submit(Class::Read, Request::Get(1).encode());
                 world.client_mut(client).take_completions();
             }
         }

@@ -458,15 +458,15 @@ impl StateMachine for Complaining {
         Registers::classify(request)
     }
 
-    fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
+    fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
         if context.index() >= 20 {
             tracing::error!(index = context.index(), "test error");
         }
-        self.0.apply(context, request, reply);
+        self.0.apply(request, context, reply);
     }
 
-    fn query(&self, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
-        self.0.query(context, request, reply);
+    fn query(&self, request: &Bytes, context: &QueryContext, reply: &mut Reply) {
+        self.0.query(request, context, reply);
     }
 
     fn snapshot(&self) -> Vec<u8> {

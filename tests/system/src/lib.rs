@@ -405,7 +405,7 @@ impl Up {
     /// # Panics
     /// If the file cannot be read.
     pub fn config(&self) -> ClusterConfig {
-        ClusterConfig::load(&self.config_path()).expect("`up` writes a valid configuration")
+        ClusterConfig::load(self.config_path()).expect("`up` writes a valid configuration")
     }
 
     /// Ids of its nodes.

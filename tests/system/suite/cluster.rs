@@ -213,7 +213,7 @@ fn all_nodes_send_replies_and_each_read_is_executed_once() {
     use std::time::Duration;
 
     use hovercraft_kv::{Request, Response};
-    use hovercraft_runtime::client::{Kind, Outcome, PipelinedClient};
+    use hovercraft_runtime::client::{Class, PipelinedClient};
 
     const OPERATIONS: u64 = 3000;
     let up = Up::with_stable_leader(FanOut::Auto);
@@ -221,22 +221,22 @@ fn all_nodes_send_replies_and_each_read_is_executed_once() {
         let status = up.status();
         up.ids().into_iter().map(|id| counter(&status, id, name)).collect()
     };
-    for (kind, share_of_reads) in [(Kind::Write, 0), (Kind::Read, OPERATIONS)] {
+    for (class, share_of_reads) in [(Class::Write, 0), (Class::Read, OPERATIONS)] {
         let (replies_before, queries_before) = (executed("applier.replies_sent"), executed("applier.reads_executed"));
         let mut client: PipelinedClient =
             PipelinedClient::connect(&up.config().client_options()).expect("a client socket can be opened");
         let (mut submitted, mut done) = (0, 0);
         while done < OPERATIONS {
             while submitted < OPERATIONS && client.outstanding() < 64 {
-                let request = match kind {
-                    Kind::Write => Request::Set { key: "k".into(), value: submitted.to_string().into() },
-                    Kind::Read => Request::Get { key: "k".into() },
+                let request = match class {
+                    Class::Write => Request::Set { key: "k".into(), value: submitted.to_string().into() },
+                    Class::Read => Request::Get { key: "k".into() },
                 };
-                client.submit(kind, &request.encode()).expect("the window has room");
+                client.submit_as(class, &request.encode()).expect("the window has room");
                 submitted += 1;
             }
             for completion in client.wait(Duration::from_secs(1)).expect("the socket works") {
-                let Outcome::Ok(reply) = completion.outcome else { panic!("{completion:?}") };
+                let Ok(reply) = completion.result else { panic!("{completion:?}") };
                 Response::decode(&reply).expect("the reply is valid");
                 done += 1;
             }
@@ -245,7 +245,7 @@ fn all_nodes_send_replies_and_each_read_is_executed_once() {
         for (node, (after, before)) in replies.iter().zip(&replies_before).enumerate() {
             // A node that gets less of the processor rightly answers less. So only the simulator
             // checks that the shares are even.
-            assert!(after > before, "{kind:?}: node {} sent none of the replies", node + 1);
+            assert!(after > before, "{class:?}: node {} sent none of the replies", node + 1);
         }
         let queries: u64 = executed("applier.reads_executed").iter().sum::<u64>() - queries_before.iter().sum::<u64>();
         let retransmitted = client.counters().iter().find(|(name, _)| *name == "retransmissions").map_or(0, |(_, n)| n);

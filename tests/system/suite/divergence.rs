@@ -3,7 +3,7 @@
 use hovercraft::service::{Bytes, Reply, StateMachine};
 use hovercraft::{Class, Context, QueryContext};
 use hovercraft_core::service::BoxError;
-use hovercraft_runtime::client::{Client, Outcome};
+use hovercraft_runtime::client::Client;
 use system_tests::nodes::Nodes;
 use system_tests::{local_config, run, until};
 
@@ -17,7 +17,7 @@ fn an_operator_chooses_the_state_if_no_majority_agrees() {
     assert!(nodes.cluster(&["accept-state", "2"]).bad(1).contains("no replica waits for a decision"));
 
     let mut client: Client = Client::connect(&nodes.config.client_options()).unwrap();
-    assert!(matches!(client.write(&Bytes::from_static(b"write")), Outcome::Ok(_)));
+    client.call(b"write").unwrap();
     let path = nodes.path();
     until("doctor reports the dispute of n2", || {
         let said = run(["doctor", "--json", "--watch", "0.2", "--config", path.to_str().unwrap()]).stdout;
@@ -25,7 +25,7 @@ fn an_operator_chooses_the_state_if_no_majority_agrees() {
     });
     nodes.cluster(&["accept-state", "2", "--timeout", "60"]).good();
     for _ in 0..10 {
-        assert_eq!(client.read(&Bytes::from_static(b"read")), Outcome::Ok(Bytes::from_static(&[2])));
+        assert_eq!(client.call_as(Class::Read, &Bytes::from_static(b"read")), Ok(Bytes::from_static(&[2])));
     }
 }
 
@@ -40,12 +40,12 @@ impl StateMachine for Stamp {
         if request == b"read" { Class::Read } else { Class::Write }
     }
 
-    fn apply(&mut self, _: &mut Context<'_>, _: &Bytes, reply: &mut Reply) {
+    fn apply(&mut self, _: &Bytes, _: &mut Context<'_>, reply: &mut Reply) {
         self.state = self.own;
         reply.write(&[self.state]);
     }
 
-    fn query(&self, _: &QueryContext, _: &Bytes, reply: &mut Reply) {
+    fn query(&self, _: &Bytes, _: &QueryContext, reply: &mut Reply) {
         reply.write(&[self.state]);
     }
 

@@ -12,7 +12,7 @@ use ::chaos::setup::{Host, Network, OPERATOR};
 use hovercraft_config::keys::create_cluster;
 use hovercraft_config::{ClientOptions, ClusterConfig};
 use hovercraft_kv::Request;
-use hovercraft_runtime::client::{Kind, Outcome, PipelinedClient};
+use hovercraft_runtime::client::{Class, PipelinedClient};
 use serde_json::Value;
 use system_tests::load::Load;
 use system_tests::{HANG, Up, counter, program, run, signal, until};
@@ -168,10 +168,10 @@ fn clients_behind_nat_avoid_the_port_for_group_requests() {
     let mut client: PipelinedClient = on_clients(|| PipelinedClient::connect(&client_options()).unwrap());
     let read = Request::Get { key: "greeting".into() }.encode();
     for _ in 0..3 {
-        (0..64).for_each(|_| _ = client.submit(Kind::Read, &read).unwrap());
+        (0..64).for_each(|_| _ = client.submit_as(Class::Read, &read).unwrap());
         while client.outstanding() > 0 {
             for completion in client.wait(HANG).unwrap() {
-                assert!(matches!(completion.outcome, Outcome::Ok(_)), "{completion:?}");
+                assert!(completion.result.is_ok(), "{completion:?}");
             }
         }
         on_clients(|| run(["cluster", "transfer", "--config", CONFIG, "--timeout", "60"])).good();
@@ -296,7 +296,7 @@ fn on_clients<T: Send>(work: impl FnOnce() -> T + Send) -> T {
 }
 
 fn client_options() -> ClientOptions {
-    ClusterConfig::load(Path::new(CONFIG)).unwrap().client_options()
+    ClusterConfig::load(CONFIG).unwrap().client_options()
 }
 
 fn load() -> Load {

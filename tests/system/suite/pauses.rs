@@ -5,7 +5,7 @@ use std::time::Duration;
 use hovercraft_config::FanOut;
 use hovercraft_core::{Mode, NodeId};
 use hovercraft_kv::{Request, Response};
-use hovercraft_runtime::client::{Client, Kind, Outcome, PipelinedClient};
+use hovercraft_runtime::client::{Class, Client, PipelinedClient};
 use system_tests::nodes::Nodes;
 use system_tests::{items, local_config, until};
 
@@ -34,7 +34,7 @@ fn pause_the_leader_with_pending_reads(mode: Mode) {
     let mut writer: Client = Client::connect(&options).expect("a client socket can be opened");
     let mut set = |value: String| {
         let request = Request::Set { key: KEY.into(), value: value.into() }.encode();
-        assert_eq!(writer.write(&request), Outcome::Ok(Response::Stored.encode()));
+        assert_eq!(writer.call(&request), Ok(Response::Stored.encode()));
     };
     for number in 0..4 {
         set(format!("old {number}"));
@@ -74,7 +74,7 @@ fn leader(cluster: &Nodes) -> u16 {
 }
 
 fn ask(reader: &mut PipelinedClient) {
-    reader.submit(Kind::Read, &Request::Get { key: KEY.into() }.encode()).expect("the window has room");
+    reader.submit_as(Class::Read, &Request::Get { key: KEY.into() }.encode()).expect("the window has room");
 }
 
 /// Waits for all replies to the reader's requests.
@@ -82,7 +82,7 @@ fn answers(reader: &mut PipelinedClient) -> Vec<String> {
     let mut all = Vec::new();
     while reader.outstanding() > 0 {
         for completion in reader.wait(Duration::from_millis(20)).expect("the socket works") {
-            let Outcome::Ok(body) = completion.outcome else { panic!("{completion:?}") };
+            let Ok(body) = completion.result else { panic!("{completion:?}") };
             let Ok(Response::Value(Some(value))) = Response::decode(&body) else { panic!("{body:?}") };
             all.push(String::from_utf8_lossy(&value).into_owned());
         }

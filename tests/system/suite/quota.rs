@@ -3,7 +3,7 @@
 use std::process::Command;
 use std::time::Duration;
 
-use hovercraft::client::{Client, Kind, NotExecuted, OVER_QUOTA, Outcome, PipelinedClient};
+use hovercraft::client::{CallErrorKind, Client, PipelinedClient};
 use hovercraft_config::Durability;
 use hovercraft_core::storage::DiskSpace;
 use lab::blobs::{Blobs, Request};
@@ -43,12 +43,12 @@ fn fill(nodes: &Nodes) -> u64 {
     let mut is_refused = false;
     while !is_refused || client.outstanding() > 0 {
         while !is_refused && client.outstanding() < 100 {
-            client.submit(Kind::Write, &put(keys.next().expect("the quota stops the writes"))).unwrap();
+            client.submit(&put(keys.next().expect("the quota stops the writes"))).unwrap();
         }
         for completion in client.wait(Duration::from_secs(1)).unwrap() {
-            match completion.outcome {
-                Outcome::Ok(_) => executed += 1,
-                Outcome::NotExecuted(NotExecuted::Refused(why)) if why.starts_with(OVER_QUOTA) => is_refused = true,
+            match completion.result {
+                Ok(_) => executed += 1,
+                Err(error) if error.kind() == CallErrorKind::OverQuota => is_refused = true,
                 other => panic!("{other:?}"),
             }
         }
@@ -69,15 +69,15 @@ fn a_full_cluster_reads_backs_up_deletes_and_writes_again() {
     assert!(doctor.contains("QuotaNearlyFull") && !doctor.contains("QuotaTooLarge"), "{doctor}");
 
     let mut client = Client::<Blobs>::connect(&nodes.config.client_options()).unwrap();
-    assert_eq!(client.read(&Request::Count), Outcome::Ok(rows));
+    assert_eq!(client.call(&Request::Count), Ok(rows));
     let scratch = Scratch::new();
     nodes.cluster(&["backup", &scratch.path("backup"), "--timeout", "120"]).good();
 
     for key in 0..100 {
-        assert_eq!(client.write(&Request::Delete(key)), Outcome::Ok(rows - 1 - u64::from(key)));
+        assert_eq!(client.call(&Request::Delete(key)), Ok(rows - 1 - u64::from(key)));
     }
     until("the leader has executed the deletes", || used() < DISK.quota());
-    assert_eq!(client.write(&put(0)), Outcome::Ok(rows - 99));
+    assert_eq!(client.call(&put(0)), Ok(rows - 99));
     for id in 1..=3 {
         assert!(nodes.is_running(id), "{}", nodes.log(id));
     }

@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use hovercraft::client::Kind;
+use hovercraft::Class;
 use hovercraft::service::BoxError;
 use hovercraft::workload::{Part, Request, Requests, Workload, WorkloadOptions};
 use hovercraft_kv as kv;
@@ -141,25 +141,25 @@ struct Kv {
 impl Requests for Kv {
     fn draw(&mut self) -> Request {
         let first = self.first;
-        let get = |record| (Kind::Read, kv::Request::Get { key: key(first + record) }.encode());
-        let (kind, body) = match self.operations.draw() {
+        let get = |record| (Class::Read, kv::Request::Get { key: key(first + record) }.encode());
+        let (class, body) = match self.operations.draw() {
             Operation::Read(record) => get(record),
             Operation::Write(record) => self.set(record),
             Operation::Scan(record, limit) => {
-                (Kind::Read, kv::Request::Scan { start: key(record), end: None, limit }.encode())
+                (Class::Read, kv::Request::Scan { start: key(record), end: None, limit }.encode())
             }
             Operation::ReadModifyWrite(record) => {
-                let (kind, body) = get(record);
-                return Request { kind, body, then: Some(self.set(record)) };
+                let (class, body) = get(record);
+                return Request { class, body, then: Some(self.set(record)) };
             }
         };
-        Request { kind, body, then: None }
+        Request { class, body, then: None }
     }
 }
 
 impl Kv {
-    fn set(&mut self, record: u64) -> (Kind, Bytes) {
-        (Kind::Write, self.sets.encode(self.first + record, |value| self.operations.rng().fill_bytes(value)))
+    fn set(&mut self, record: u64) -> (Class, Bytes) {
+        (Class::Write, self.sets.encode(self.first + record, |value| self.operations.rng().fill_bytes(value)))
     }
 }
 
@@ -207,7 +207,7 @@ impl Requests for Fill {
     fn draw(&mut self) -> Request {
         let body = self.sets.encode(self.next, |value| value.fill(0x5a));
         self.next += self.step;
-        Request { kind: Kind::Write, body, then: None }
+        Request { class: Class::Write, body, then: None }
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::sync::OnceLock;
 
-use hovercraft::client::Kind;
+use hovercraft::Class;
 use hovercraft::service::BoxError;
 use hovercraft::workload::{Part, Request, Requests, Workload, WorkloadOptions};
 use hovercraft_measure::service_time::ServiceTime;
@@ -40,7 +40,7 @@ impl Workload for SyntheticLoad {
 
     fn requests(&self, options: &WorkloadOptions, part: Part) -> Box<dyn Requests> {
         let rng = SmallRng::seed_from_u64(part.own_seed());
-        Box::new(Synthetic { rng, options: options.clone(), units_per_us: units_per_us(), class: None })
+        Box::new(Synthetic { rng, options: options.clone(), units_per_us: units_per_us(), label: None })
     }
 
     fn describe(&self, options: &WorkloadOptions) -> String {
@@ -64,23 +64,23 @@ struct Synthetic {
     options: WorkloadOptions,
     /// Steps of computation per microsecond; see [`units_per_us`].
     units_per_us: f64,
-    class: Option<&'static str>,
+    label: Option<&'static str>,
 }
 
 impl Requests for Synthetic {
     fn draw(&mut self) -> Request {
         let write = self.rng.random::<f64>() >= self.options.reads;
         let us = self.options.service_time.draw(&mut self.rng);
-        self.class = self.options.service_time.class_of(us);
+        self.label = self.options.service_time.class_of(us);
         let spin = (us * self.units_per_us) as u32;
         let partition = self.rng.random_range(0..64);
         let request = synthetic::Request { write, partition, spin, reply_len: self.options.reply_size };
-        let kind = if write { Kind::Write } else { Kind::Read };
-        Request { kind, body: request.encode(self.options.request_size), then: None }
+        let class = if write { Class::Write } else { Class::Read };
+        Request { class, body: request.encode(self.options.request_size), then: None }
     }
 
-    fn class(&self) -> Option<&'static str> {
-        self.class
+    fn label(&self) -> Option<&'static str> {
+        self.label
     }
 }
 

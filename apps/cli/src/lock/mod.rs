@@ -10,12 +10,9 @@ use std::sync::mpsc::{self, Receiver};
 use std::time::Duration;
 
 use hovercraft::Instant;
-use hovercraft::client::{
-    Client, ClientOptions, ConnectError, Event, Kind, LastError, NotExecuted, Outcome, PipelinedClient,
-};
+use hovercraft::client::{CallError, CallErrorKind, Client, ClientOptions, Event, LastError, PipelinedClient};
 use hovercraft::command::{ClusterArgs, Failure, say, tell};
-use hovercraft::service::{decode, encode};
-use hovercraft_commands::command::{Table, is_ignored, overloaded};
+use hovercraft_commands::command::{Table, is_ignored};
 use hovercraft_locks::{Claim, LEASE_MAX, LEASE_MIN, Locks, Reply, Request, State};
 use libc::c_int;
 use r2p2_udp::{Clock, Waker};
@@ -132,15 +129,15 @@ pub(crate) fn run(args: Args) -> Result<ExitCode, Failure> {
     let options = ClientOptions {
         session_expiry: Some(args.lease),
         // A repeated request begins a later lease than an old one that is answered at last.
-        give_up: args.lease / 3,
-        ..options.with_interface::<Locks>().map_err(ConnectError::Types)?
+        timeout: args.lease / 3,
+        ..options
     };
     let may_wait = args.wait != Some(Duration::ZERO);
     let claim = Claim::new(name, owner(), args.lease, may_wait);
     let mut holder = Holder::connect(&options, claim)?;
     let started = holder.client.now();
     let limits = Limits {
-        silence: config.client_options().give_up,
+        silence: config.client_options().timeout,
         free: limit.map_or(Instant::FAR_FUTURE, |wait| started + wait.saturating_sub(looked_up)),
     };
     let result = holder.run(&args.command, &limits);
@@ -190,7 +187,7 @@ impl From<Failure> for Stop {
 
 /// A client that claims a lock.
 struct Holder {
-    client: PipelinedClient,
+    client: PipelinedClient<Locks>,
     claim: Claim,
     /// Signals to this process, in order.
     signals: Receiver<c_int>,
@@ -328,16 +325,14 @@ impl Holder {
     fn turn(&mut self, end: Instant) -> Result<(), Failure> {
         let failed = |error: io::Error| Failure::new(format!("the socket has failed: {error}"));
         if let Some(request) = self.claim.poll(self.client.now()) {
-            self.client.submit(Kind::Write, &encode(&request)).map_err(Failure::new)?;
+            self.client.submit(&request)?;
         }
         let timeout = end.min(self.claim.next()).since(self.client.now());
         if self.client.outstanding() == 0 {
             let event = self.client.next_event(timeout).map_err(failed)?;
             let now = self.client.now();
             match event {
-                Some(Event::Message { body, .. }) => {
-                    self.claim.handle_event(now, &decode(&body).map_err(|_| other_service())?);
-                }
+                Some(Event::Message { body, .. }) => self.claim.handle_event(now, &body),
                 Some(Event::Unreadable { .. }) => return Err(other_service()),
                 Some(Event::ContactLost { silence }) => _ = self.silent_since.get_or_insert(now - silence),
                 Some(_) => self.claim.check(now),
@@ -346,15 +341,16 @@ impl Holder {
             return Ok(());
         }
         for completion in self.client.wait(timeout).map_err(failed)? {
-            let reply = match completion.outcome {
-                Outcome::Ok(reply) => Some(decode(&reply).map_err(|_| other_service())?),
-                Outcome::NotExecuted(NotExecuted::Refused(reason)) => return Err(refusal(&reason)),
-                Outcome::ServiceError(why) => return Err(service_error(&why)),
+            let reply = match completion.result {
+                Ok(reply) => Some(reply),
+                Err(error) if is_transient(&error) => None,
                 // A command that runs ends with its lease.
-                _ => match (self.client.last_error(), self.claim.state()) {
-                    (LastError::Key(refusal), State::Waiting) => return Err(Failure::new(refusal)),
-                    _ => None,
-                },
+                Err(error)
+                    if error.kind() == CallErrorKind::Unauthenticated && self.claim.state() != State::Waiting =>
+                {
+                    None
+                }
+                Err(error) => return Err(failure(error)),
             };
             self.has_failed = reply.is_none();
             self.silent_since = self.silent_since.or(Some(completion.submitted)).filter(|_| self.has_failed);
@@ -369,7 +365,7 @@ impl Holder {
         let request = Request::Release { name: self.claim.name().to_owned() };
         let is_held = matches!(self.claim.state(), State::Held { .. });
         let end = self.client.now() + if is_held { RELEASE_TIMEOUT } else { WITHDRAWAL_TIMEOUT };
-        if !self.has_reply || self.client.submit(Kind::Write, &encode(&request)).is_err() {
+        if !self.has_reply || self.client.submit(&request).is_err() {
             return;
         }
         while self.client.outstanding() > 0 && self.client.now() < end {
@@ -436,13 +432,8 @@ fn list(options: &ClientOptions) -> Result<ExitCode, Failure> {
     let mut table = Table::new(&["lock", "owner", "token", "waiting"]);
     let mut after = None;
     loop {
-        let locks = match client.read(&Request::List { after }) {
-            Outcome::Ok(Reply::Locks(locks)) => locks,
-            Outcome::Ok(_) => return Err(other_service()),
-            Outcome::ServiceError(why) => return Err(service_error(&why)),
-            Outcome::NotExecuted(NotExecuted::Refused(reason)) => return Err(refusal(&reason)),
-            Outcome::NotExecuted(NotExecuted::Overloaded) => return Err(overloaded()),
-            _ => return Err(no_reply(client.last_error())),
+        let Reply::Locks(locks) = client.call(&Request::List { after }).map_err(failure)? else {
+            return Err(other_service());
         };
         after = locks.last().map(|lock| lock.name.clone());
         if after.is_none() {
@@ -462,14 +453,28 @@ fn no_reply(last_error: LastError) -> Failure {
     }
 }
 
-fn service_error(why: &[u8]) -> Failure {
-    Failure::new(format!("the service reported an error: {}", String::from_utf8_lossy(why)))
+/// Whether a later request for the lock may succeed after `error`.
+fn is_transient(error: &CallError) -> bool {
+    use CallErrorKind as Kind;
+
+    matches!(
+        error.kind(),
+        Kind::Unavailable
+            | Kind::Overloaded
+            | Kind::Timeout
+            | Kind::SessionExpired
+            | Kind::ClusterReplaced
+            | Kind::ReplyLost
+    )
 }
 
-fn refusal(reason: &str) -> Failure {
-    Failure::new(format!("the cluster has refused the request: {reason}"))
-        .means("The request was not executed.")
-        .todo("`lock` needs a key that may write, and a cluster that was started with --app locks.")
+fn failure(error: CallError) -> Failure {
+    match error.kind() {
+        CallErrorKind::InvalidReply => other_service(),
+        CallErrorKind::Refused | CallErrorKind::PermissionDenied => Failure::from(error)
+            .todo("`lock` needs a key that may write, and a cluster that was started with --app locks."),
+        _ => error.diagnosis().map_or_else(|| error.into(), no_reply),
+    }
 }
 
 fn other_service() -> Failure {

@@ -10,7 +10,7 @@ use history::linearizability::increments::Totals;
 use history::linearizability::kv::{self, KeyOp, Op, Ret};
 use history::linearizability::{BUDGET_DEFAULT, Verdict};
 use hovercraft_commands::checked::Judgement;
-use hovercraft_runtime::client::Kind;
+use hovercraft_runtime::client::Class;
 
 use super::wire;
 
@@ -159,7 +159,7 @@ impl From<Findings> for Judgement {
 }
 
 fn is_read(op: &Op) -> bool {
-    wire::kind(op) == Kind::Read
+    wire::class(op) == Class::Read
 }
 
 fn finding(key: &Bytes, what: &str, part: &KvHistory) -> Finding {

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use history::linearizability::kv::Op;
 use hovercraft_commands::checked::{CheckedClient, CheckedLoad, ClientHistory, Judgement};
 use hovercraft_commands::command::Failure;
-use hovercraft_runtime::client::Kind;
+use hovercraft_runtime::client::Class;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 
@@ -138,7 +138,7 @@ impl CheckedLoad for Load {
 }
 
 impl CheckedClient for Client<'_> {
-    fn draw(&mut self) -> (Kind, Bytes) {
+    fn draw(&mut self) -> (Class, Bytes) {
         let (load, id) = (self.load, self.id);
         let fresh = |rng: &mut SmallRng| {
             let is_long = rng.random_ratio(load.mix.long_value_percent, 100);
@@ -146,7 +146,7 @@ impl CheckedClient for Client<'_> {
             Bytes::from(format!("{id}.{:016x}{padding}", rng.random::<u64>()))
         };
         let op = load.mix.shares.draw(&mut self.rng, &self.seen, |rng, counter| load.key(rng, counter), fresh);
-        (wire::kind(&op), wire::encode(&op))
+        (wire::class(&op), wire::encode(&op))
     }
 
     fn answered(&mut self, request: &Bytes, reply: &Bytes) {

@@ -2,15 +2,15 @@
 
 use bytes::Bytes;
 use history::linearizability::kv::{KeyOp, Op, Ret};
-use hovercraft_runtime::client::Kind;
+use hovercraft_runtime::client::Class;
 
 use crate::{CodecError, Request, Response};
 
 /// Whether the operation reads or writes.
-pub(super) fn kind(op: &Op) -> Kind {
+pub(super) fn class(op: &Op) -> Class {
     match op {
-        Op::Key { op: KeyOp::Get | KeyOp::Exists, .. } | Op::Scan { .. } => Kind::Read,
-        Op::Key { .. } => Kind::Write,
+        Op::Key { op: KeyOp::Get | KeyOp::Exists, .. } | Op::Scan { .. } => Class::Read,
+        Op::Key { .. } => Class::Write,
     }
 }
 

@@ -7,8 +7,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
+use hovercraft::Class;
 use hovercraft::Instant;
-use hovercraft::client::{ClientOptions, Event, Kind, LastError, NotExecuted, Outcome, PipelinedClient, Ticket};
+use hovercraft::client::{
+    CallError, CallErrorKind, ClientOptions, Event, Executed, LastError, PipelinedClient, Ticket,
+};
 use hovercraft::config::Address;
 use hovercraft::service::encode;
 use hovercraft_config::keys::KeySource;
@@ -30,7 +33,7 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) const COLLECT: u64 = u64::MAX;
 /// Time after which a request without a reply has an unknown outcome. A Redis server may
 /// legitimately be silent for this long.
-const GIVE_UP: Duration = Duration::from_secs(300);
+const CALL_TIMEOUT: Duration = Duration::from_secs(300);
 /// Limit on the number of commands that a link has in flight. The last batch of commands may exceed
 /// it.
 const COMMANDS_MAX: usize = 16_384;
@@ -60,6 +63,8 @@ pub(super) enum News {
     /// The cluster did not execute the commands of the client connections listed in `parts`. Each
     /// of these commands is answered with the error `reply`.
     Refused { parts: Parts, reply: Vec<u8> },
+    /// Like `Refused`, because the request had a write and the user's key permits only reads.
+    ReadOnly { parts: Parts, reply: Vec<u8> },
     /// The commands of these connections were not executed, and must be sent again.
     Retry(Parts),
     /// The service may not have learnt that the connections with these ids have ended or were
@@ -125,7 +130,7 @@ impl Link {
         let options = ClientOptions {
             keys: key_file.map_or_else(|| options.keys.clone(), |file| KeySource::File(file.into())),
             session_expiry: Some(SESSION_EXPIRY),
-            give_up: options.give_up.max(GIVE_UP),
+            timeout: options.timeout.max(CALL_TIMEOUT),
             // A read without an entry has the time of the last entry, and could return an expired
             // key.
             direct_reads: false,
@@ -207,7 +212,7 @@ impl Link {
     /// commands in flight.
     ///
     /// If a leader is reachable and accepts the key, the silence only means that its Redis server
-    /// is paused. Commands then wait for up to [`GIVE_UP`].
+    /// is paused. Commands then wait for up to [`CALL_TIMEOUT`].
     pub(super) fn give_up_if_lost(&mut self, now: Instant) -> Option<News> {
         let is_needed = |part: &Part| !part.job.is_housekeeping();
         if self.in_flight.is_empty() && !self.waiting.iter().any(is_needed) {
@@ -330,7 +335,7 @@ impl Link {
     /// subscriptions.
     fn is_session_in_doubt(&self) -> bool {
         let soon = self.client.now() + SESSION_EXPIRY / 4;
-        self.client.session_until().is_some_and(|until| (until..until + GIVE_UP).contains(&soon))
+        self.client.session_until().is_some_and(|until| (until..until + CALL_TIMEOUT).contains(&soon))
     }
 
     fn submit(&mut self, parts: Vec<Part>, sent: Sent) -> io::Result<()> {
@@ -353,7 +358,7 @@ impl Link {
             sent.upload = (end <= request.len()).then_some((request, end));
             request = encode(&(PIECE, piece));
         }
-        let ticket = self.client.submit(if sent.is_write { Kind::Write } else { Kind::Read }, &request);
+        let ticket = self.client.submit_as(if sent.is_write { Class::Write } else { Class::Read }, &request);
         self.in_flight.insert(ticket.map_err(io::Error::other)?, sent);
         Ok(())
     }
@@ -362,11 +367,11 @@ impl Link {
     pub(super) fn receive(&mut self, now: Instant) -> io::Result<Vec<News>> {
         let mut news = Vec::new();
         for completion in self.client.poll()? {
-            if let Some(mut sent) = self.complete(completion.ticket, &completion.outcome, now)? {
-                if !sent.leaves.is_empty() && is_transient(&completion.outcome) {
+            if let Some(mut sent) = self.complete(completion.ticket, &completion.result, now)? {
+                if !sent.leaves.is_empty() && completion.result.as_ref().is_err_and(is_transient) {
                     news.push(News::LeavesLost(std::mem::take(&mut sent.leaves)));
                 }
-                news.push(self.conclude(sent, completion.outcome));
+                news.push(self.conclude(sent, completion.result));
             }
         }
         while let Some(event) = self.client.poll_event() {
@@ -376,7 +381,7 @@ impl Link {
                     continue;
                 }
                 // The servers pause. They publish nothing meanwhile, and the session outlives that.
-                (Event::ContactLost { silence }, LastError::NoReply) if silence < GIVE_UP => continue,
+                (Event::ContactLost { silence }, LastError::NoReply) if silence < CALL_TIMEOUT => continue,
                 (Event::ContactLost { .. }, last_error) | (Event::SessionEnded, last_error @ LastError::Key(_)) => {
                     tracing::warn!(user = self.user, "this front end has lost the cluster: {last_error}");
                     format!("{UNKNOWN} ({last_error})")
@@ -392,39 +397,53 @@ impl Link {
 
     /// Translates the outcome of a request to the cluster into the result for the Redis connections
     /// whose commands the request carried.
-    fn conclude(&self, Sent { is_write, parts, .. }: Sent, outcome: Outcome) -> News {
-        let error = match outcome {
-            Outcome::Ok(reply) if reply.starts_with(MAGIC) => return News::Notices(reply.slice(MAGIC.len()..)),
-            Outcome::Ok(_) => "the cluster runs another service; start its nodes with `--app redis`".into(),
-            Outcome::ServiceError(why) => String::from_utf8_lossy(&why).into_owned(),
-            Outcome::NotExecuted(NotExecuted::Refused(reason)) => format!("not executed: {reason}"),
-            Outcome::NotExecuted(NotExecuted::Overloaded) => {
-                "not executed: the cluster did not admit the command in time; repeat it later".into()
+    fn conclude(&self, Sent { is_write, parts, .. }: Sent, result: Result<Bytes, CallError>) -> News {
+        let reply = |text: &str| write::error(format!("ERR {text}"));
+        let error = match result {
+            Ok(notices) if notices.starts_with(MAGIC) => return News::Notices(notices.slice(MAGIC.len()..)),
+            Ok(_) => {
+                let reply = reply("the cluster runs another service; start its nodes with `--app redis`");
+                return News::Refused { parts, reply };
             }
-            Outcome::TooLarge { limit } => format!("not executed: the nodes limit a request to {limit} bytes"),
+            Err(error) => error,
+        };
+
+        let not_executed = |reason: &str| reply(&format!("not executed: {reason}"));
+        let reply = match error.kind() {
+            CallErrorKind::Service | CallErrorKind::ReplyTooLarge | CallErrorKind::QueryPanicked if !is_write => {
+                reply(error.reason())
+            }
+            CallErrorKind::Service | CallErrorKind::ReplyTooLarge => reply(&error.to_string()),
+            CallErrorKind::PermissionDenied => return News::ReadOnly { parts, reply: not_executed(error.reason()) },
             // A long partition ends the session. The next one repeats these reads.
-            Outcome::Expired if !is_write => return News::Retry(parts),
-            outcome if !is_write || matches!(outcome, Outcome::NotExecuted(_)) => {
-                format!("not executed: {}", self.client.last_error())
-            }
-            _ => {
+            CallErrorKind::SessionExpired if !is_write => return News::Retry(parts),
+            _ if is_write && error.executed() != Executed::No => {
                 let error = match self.client.last_error() {
                     LastError::NoReply => UNKNOWN.to_owned(),
                     last_error => format!("{UNKNOWN} ({last_error})"),
                 };
                 return News::Unknown { parts, error };
             }
+            CallErrorKind::Unavailable | CallErrorKind::Timeout | CallErrorKind::Cancelled => {
+                not_executed(&self.client.last_error().to_string())
+            }
+            _ => not_executed(error.reason()),
         };
-        News::Refused { parts, reply: write::error(format!("ERR {error}")) }
+        News::Refused { parts, reply }
     }
 
     /// Handles the outcome of a request to the cluster, and returns what was noted about the
     /// request when it was sent. If a piece of a long write has succeeded and was not the last,
     /// sends the next piece instead and returns `None`.
-    fn complete(&mut self, ticket: Ticket, outcome: &Outcome, now: Instant) -> io::Result<Option<Sent>> {
+    fn complete(
+        &mut self,
+        ticket: Ticket,
+        result: &Result<Bytes, CallError>,
+        now: Instant,
+    ) -> io::Result<Option<Sent>> {
         let mut sent = self.in_flight.remove(&ticket).unwrap_or_default();
         self.stalled_since = None;
-        if let (Some((request, offset)), Outcome::Ok(_)) = (sent.upload.take(), outcome) {
+        if let (Some((request, offset)), Ok(_)) = (sent.upload.take(), result) {
             return self.transmit(request, offset, sent).map(|()| None);
         }
         self.group.answered(sent.load, now);
@@ -457,8 +476,11 @@ impl Link {
 
 /// Whether a request has failed for a temporary reason: the cluster was overloaded, or the client
 /// gave up before it had sent the request or received a reply.
-fn is_transient(outcome: &Outcome) -> bool {
-    matches!(outcome, Outcome::NotExecuted(NotExecuted::Overloaded | NotExecuted::NeverSent) | Outcome::Unknown)
+fn is_transient(error: &CallError) -> bool {
+    use CallErrorKind as Kind;
+
+    matches!(error.kind(), Kind::Overloaded | Kind::Unavailable | Kind::Timeout | Kind::Cancelled)
+        || error.kind() == Kind::Unauthenticated && error.executed() == Executed::Maybe
 }
 
 fn load(part: &Part) -> Load {
@@ -470,7 +492,7 @@ fn load(part: &Part) -> Load {
 mod tests {
     use hovercraft::config::{ClusterConfig, FanOut, LocalPorts};
     use hovercraft::service::{BoxError, Reply, StateMachine};
-    use hovercraft::{Class, Context, QueryContext};
+    use hovercraft::{Context, QueryContext};
 
     use super::*;
     use crate::resp::{Command, Pipeline};
@@ -514,11 +536,11 @@ mod tests {
             Class::Write
         }
 
-        fn apply(&mut self, _: &mut Context<'_>, _: &Bytes, reply: &mut Reply) {
+        fn apply(&mut self, _: &Bytes, _: &mut Context<'_>, reply: &mut Reply) {
             reply.write(MAGIC);
         }
 
-        fn query(&self, _: &QueryContext, _: &Bytes, _: &mut Reply) {}
+        fn query(&self, _: &Bytes, _: &QueryContext, _: &mut Reply) {}
 
         fn snapshot(&self) -> Vec<u8> {
             Vec::new()
@@ -540,8 +562,8 @@ mod tests {
             while !link.waiting.is_empty() || !link.in_flight.is_empty() {
                 link.flush(link.client.now()).unwrap();
                 for completion in link.client.wait(Duration::from_millis(10)).unwrap() {
-                    assert_eq!(completion.outcome, Outcome::Ok(MAGIC[..].into()));
-                    link.complete(completion.ticket, &completion.outcome, link.client.now()).unwrap();
+                    assert_eq!(completion.result, Ok(MAGIC[..].into()));
+                    link.complete(completion.ticket, &completion.result, link.client.now()).unwrap();
                 }
             }
         };
@@ -599,10 +621,11 @@ mod tests {
     #[test]
     fn an_expired_session_repeats_reads_and_leaves_writes_unknown() {
         let (link, _node) = link();
-        let conclude = |is_write, outcome| link.conclude(Sent { is_write, ..Sent::default() }, outcome);
-        assert!(matches!(conclude(false, Outcome::Expired), News::Retry(_)));
-        assert!(matches!(conclude(true, Outcome::Expired), News::Unknown { .. }));
-        assert!(matches!(conclude(true, Outcome::Ok("no notices".into())), News::Refused { .. }));
+        let conclude = |is_write, result| link.conclude(Sent { is_write, ..Sent::default() }, result);
+        let expired = || Err(CallError::new(CallErrorKind::SessionExpired, Executed::Maybe, "expired"));
+        assert!(matches!(conclude(false, expired()), News::Retry(_)));
+        assert!(matches!(conclude(true, expired()), News::Unknown { .. }));
+        assert!(matches!(conclude(true, Ok("no notices".into())), News::Refused { .. }));
     }
 
     #[test]

@@ -43,7 +43,6 @@ use std::time::Duration;
 
 use hovercraft::Instant;
 use hovercraft::client::ClientOptions;
-use hovercraft_core::applier::ONLY_READS;
 use mio::{Events, Poll, Token, Waker};
 use r2p2_udp::Clock;
 
@@ -325,10 +324,13 @@ impl FrontEnd {
                 Notice::parse_all(&notices).for_each(|(notice, payload)| self.handle_notice(link, notice, payload));
             }
             News::Refused { parts, reply } => {
-                let is_of_reader = String::from_utf8_lossy(&reply).contains(ONLY_READS);
                 for (id, count) in parts {
-                    let is_mixed =
-                        is_of_reader && self.connections.change(id, |it| it.separate_writes(count)) == Some(true);
+                    self.complete(id, count, &reply.repeat(count));
+                }
+            }
+            News::ReadOnly { parts, reply } => {
+                for (id, count) in parts {
+                    let is_mixed = self.connections.change(id, |it| it.separate_writes(count)) == Some(true);
                     let answered = if is_mixed { 0 } else { count };
                     self.complete(id, answered, &reply.repeat(answered));
                 }

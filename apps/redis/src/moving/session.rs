@@ -5,8 +5,9 @@ use std::io;
 use std::time::Duration;
 
 use bytes::Bytes;
+use hovercraft::Class;
 use hovercraft::Instant;
-use hovercraft::client::{ClientOptions, Kind, LastError, NotExecuted, Outcome, PipelinedClient};
+use hovercraft::client::{CallErrorKind, ClientOptions, LastError, PipelinedClient};
 use hovercraft::service::{decode, encode};
 
 use super::progress::{Error, Observer, Progress};
@@ -22,7 +23,7 @@ const SESSION_EXPIRY: Duration = Duration::from_secs(10);
 const LOST_MAX: Duration = Duration::from_secs(30);
 /// Time limit for a step of the import while a leader is reachable. Redis needs minutes to load a
 /// large file.
-const GIVE_UP: Duration = Duration::from_secs(3600);
+const CALL_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Maximum time between two calls of the `waiting` callback while a step waits for its reply.
 pub(super) const TICK: Duration = Duration::from_secs(1);
 
@@ -41,7 +42,7 @@ impl Session {
     pub(super) fn connect(options: &ClientOptions) -> Result<Self, Error> {
         let options = ClientOptions {
             session_expiry: Some(SESSION_EXPIRY),
-            give_up: GIVE_UP,
+            timeout: CALL_TIMEOUT,
             direct_reads: false,
             ..options.clone()
         };
@@ -98,7 +99,8 @@ impl Session {
         waiting: &mut dyn FnMut(),
     ) -> Result<u64, Error> {
         observer.report(Progress::Checking);
-        let keys = decode(&self.call(Kind::Read, &encode(&(CHECK, self.token)), waiting)?).map_err(|_| unreadable())?;
+        let keys =
+            decode(&self.call(Class::Read, &encode(&(CHECK, self.token)), waiting)?).map_err(|_| unreadable())?;
         if observer.take_interrupt() {
             return Err(Error::Interrupted);
         }
@@ -113,7 +115,7 @@ impl Session {
     }
 
     fn step_while(&mut self, step: Step, waiting: &mut dyn FnMut()) -> Result<Option<Position>, Error> {
-        let reply = self.call(Kind::Write, &encode(&(STEP, self.token, step)), waiting)?;
+        let reply = self.call(Class::Write, &encode(&(STEP, self.token, step)), waiting)?;
         let mut notices = Notice::parse_all(reply.strip_prefix(MAGIC).ok_or_else(unreadable)?);
         let (_, payload) = notices.find(|(notice, _)| matches!(notice, Notice::Done { .. })).ok_or_else(unreadable)?;
         let position: Option<Position> = decode(payload).map_err(|_| unreadable())?;
@@ -121,13 +123,13 @@ impl Session {
         Ok(position)
     }
 
-    fn call(&mut self, kind: Kind, request: &Bytes, waiting: &mut dyn FnMut()) -> Result<Bytes, Error> {
-        let ticket = self.client.submit(kind, request).map_err(|error| Error::Failed(error.to_string()))?;
+    fn call(&mut self, class: Class, request: &Bytes, waiting: &mut dyn FnMut()) -> Result<Bytes, Error> {
+        let ticket = self.client.submit_as(class, request).map_err(|error| Error::Failed(error.to_string()))?;
         let mut reached_at = self.now();
-        let outcome = loop {
+        let result = loop {
             let completed = self.client.wait(TICK).map_err(socket_failed)?;
             if let Some(completion) = completed.into_iter().find(|completion| completion.ticket == ticket) {
-                break completion.outcome;
+                break completion.result;
             }
             waiting();
             if self.client.last_error() == LastError::NoReply {
@@ -136,23 +138,25 @@ impl Session {
                 self.client.cancel(ticket);
             }
         };
-        Err(match outcome {
-            Outcome::Ok(reply) => return Ok(reply),
-            Outcome::ServiceError(why) => {
+
+        result.map_err(|error| match error.kind() {
+            CallErrorKind::Service => {
                 // A step that fails has discarded the import.
-                self.has_copy &= kind == Kind::Read;
-                Error::Failed(String::from_utf8_lossy(&why).into_owned())
+                self.has_copy &= class == Class::Read;
+                Error::Failed(error.reason().to_owned())
             }
-            Outcome::NotExecuted(NotExecuted::Refused(reason)) => Error::Failed(reason),
-            Outcome::NotExecuted(NotExecuted::Key(refusal)) => Error::Failed(refusal.to_string()),
-            Outcome::TooLarge { limit } => Error::Failed(format!(
-                "the nodes limit a request to {limit} bytes; use the same `limits.request_max` here"
-            )),
-            Outcome::ClusterReplaced => Error::Failed("another cluster has taken the place of this one".to_owned()),
-            Outcome::Expired => Error::Unavailable("the session with the cluster has expired".to_owned()),
-            Outcome::NotExecuted(_) | Outcome::Unknown | Outcome::ReplyGone => {
+            CallErrorKind::RequestTooLarge => {
+                Error::Failed(format!("{}. The importer and the nodes must use the same limit", error.reason()))
+            }
+            CallErrorKind::SessionExpired => Error::Unavailable("the session with the cluster has expired".to_owned()),
+            CallErrorKind::Unavailable
+            | CallErrorKind::Overloaded
+            | CallErrorKind::Timeout
+            | CallErrorKind::Cancelled
+            | CallErrorKind::ReplyLost => {
                 Error::Unavailable(format!("the cluster has not answered: {}", self.client.last_error()))
             }
+            _ => Error::Failed(error.reason().to_owned()),
         })
     }
 }

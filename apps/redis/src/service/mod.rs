@@ -116,7 +116,7 @@ impl StateMachine for Redis {
         self.server.as_ref().map(|server| server.borrow().engine().to_owned()).unwrap_or_default()
     }
 
-    fn begin(&mut self, context: &QueryContext, class: Class, request: &Bytes) -> bool {
+    fn begin(&mut self, request: &Bytes, context: &QueryContext, class: Class) -> bool {
         if class == Class::Write && self.state.import.is_running() {
             return false;
         }
@@ -133,20 +133,20 @@ impl StateMachine for Redis {
         true
     }
 
-    fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
+    fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
         if request.first() == Some(&STEP) {
             return self.turn(context).import(request, reply);
         }
         if let [PIECE, piece @ ..] = &request[..] {
             return match self.state.uploads.add(context.client(), piece) {
                 Ok(None) => (),
-                Ok(Some(whole)) if whole.first() == Some(&1) => self.apply(context, &whole.0.into(), reply),
+                Ok(Some(whole)) if whole.first() == Some(&1) => self.apply(&whole.0.into(), context, reply),
                 Ok(Some(_)) => reply.refuse(MALFORMED),
                 Err(error) => reply.refuse(error),
             };
         }
         if self.in_flight.get_mut().is_empty() {
-            self.begin(context, Class::Write, request);
+            self.begin(request, context, Class::Write);
         }
         let plan = self.in_flight.get_mut().pop_front();
         let is_operator = context.is_operator();
@@ -163,7 +163,7 @@ impl StateMachine for Redis {
         reply.write(&turn.finish());
     }
 
-    fn query(&self, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
+    fn query(&self, request: &Bytes, context: &QueryContext, reply: &mut Reply) {
         if request.first() == Some(&CHECK) {
             return self.state.import.check(context, request, reply);
         }

@@ -15,7 +15,7 @@ use hovercraft_core::{
     Addresses, Class, Context, Destination, Incarnation, MemberId, Membership, Mode, Node, NodeConfig, NodeId, Output,
     QueryContext, Reply, StateMachine, UnixTime,
 };
-use r2p2::client::{Client, ClientConfig, ClientOutput, Kind, Outcome, Route, Target};
+use r2p2::client::{Client, ClientConfig, ClientOutput, Outcome, Route, Target};
 use r2p2::server::Via;
 use r2p2::wire::BUNDLE_MAX;
 use r2p2::{Address, Instant};
@@ -106,11 +106,11 @@ impl StateMachine for Counter {
     fn classify(_: &[u8]) -> Class {
         Class::Write
     }
-    fn apply(&mut self, _: &mut Context<'_>, _: &Bytes, reply: &mut Reply) {
+    fn apply(&mut self, _: &Bytes, _: &mut Context<'_>, reply: &mut Reply) {
         self.0 += 1;
         reply.write(&self.0.to_be_bytes());
     }
-    fn query(&self, _: &QueryContext, _: &Bytes, _: &mut Reply) {}
+    fn query(&self, _: &Bytes, _: &QueryContext, _: &mut Reply) {}
     fn snapshot(&self) -> Vec<u8> {
         self.0.to_be_bytes().to_vec()
     }
@@ -181,7 +181,7 @@ impl Group {
         Role::Client.work(|| {
             for number in self.answered..goal {
                 let body = self.requests[number % self.requests.len()].clone();
-                self.client.submit(self.now, Kind::Write, body).expect("the client's window has room");
+                self.client.submit(self.now, Class::Write, body).expect("the client's window has room");
             }
         });
         for _ in 0..TIMEOUTS_MAX {

@@ -36,7 +36,7 @@ pub(super) fn write() -> Box<dyn FnMut()> {
     Box::new(move || {
         reply.clear();
         black_box(Typed::<Echo>::classify(black_box(&request)));
-        service.apply(&mut Context::new(QueryContext::at(1), &mut effects), black_box(&request), black_box(&mut reply));
+        service.apply(black_box(&request), &mut Context::new(QueryContext::at(1), &mut effects), black_box(&mut reply));
     })
 }
 

@@ -106,7 +106,7 @@ impl<'a> Group<'a> {
         };
         let aggregator = self.cluster.config.aggregator();
         let is_armed = aggregator.is_none_or(|address| {
-            let options = ClientOptions { give_up: STATUS_TIMEOUT, ..self.options.clone() };
+            let options = ClientOptions { timeout: STATUS_TIMEOUT, ..self.options.clone() };
             role_status(&options, address).is_ok_and(|status| status.value("aggregator.armed_groups") > 0)
         });
         (all_vote && reports.len() == nodes && reports.iter().all(same) && is_armed).then_some(leader.0)

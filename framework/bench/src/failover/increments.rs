@@ -8,7 +8,7 @@ use hovercraft_commands::output::Failure;
 use hovercraft_commands::processes::NodeCommand;
 use hovercraft_commands::requests::missing_requests;
 use hovercraft_measure::journal::{Entries, Source};
-use hovercraft_runtime::client::{Client, Outcome};
+use hovercraft_runtime::client::{Class, Client};
 
 use crate::workload::{Part, Workload, WorkloadOptions, workloads};
 
@@ -63,12 +63,11 @@ impl Load {
         let Self::Increments(_, counter) = self else { return Ok(Totals::new(0, 0, Vec::new())) };
 
         let counter = counter(&counter_name(number));
-        let outcome = client.read(&counter.read);
-        let last = match &outcome {
-            Outcome::Ok(body) => (counter.value)(body),
-            _ => None,
-        };
-        let last = last.ok_or_else(|| Failure::new(format!("cannot read the counter after the fault: {outcome:?}")))?;
+        let reply = client
+            .call_as(Class::Read, &counter.read)
+            .map_err(|error| Failure::new(format!("cannot read the counter after the fault: {error}")))?;
+        let last = (counter.value)(&reply)
+            .ok_or_else(|| Failure::new(format!("unexpected reply to a read of the counter: {reply:?}")))?;
         Ok(Totals::new(0, last, entries.increments))
     }
 }

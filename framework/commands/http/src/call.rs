@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_commands::any_app::Codec;
-use hovercraft_core::service::KEY_LEN_MAX;
-use hovercraft_runtime::client::Kind;
+use hovercraft_core::service::check_key;
+use hovercraft_runtime::client::{Class, Executed};
 use hovercraft_tokio::AsyncClient;
 use http_body_util::BodyExt;
 use hyper::body::{Body as _, Incoming};
@@ -14,7 +14,7 @@ use hyper::{HeaderMap, StatusCode};
 use crate::caller::KeyFile;
 use crate::inspect::inspect;
 use crate::limits::Slot;
-use crate::problem::{Executed, Problem};
+use crate::problem::Problem;
 use crate::state::State;
 
 /// Maximum length of a request's body in bytes. JSON is longer than the encoding that nodes
@@ -102,7 +102,7 @@ impl<'a> Budget<'a> {
 pub(crate) struct Call {
     codec: &'static Codec,
     request: Bytes,
-    kind: Kind,
+    class: Class,
 }
 
 impl Call {
@@ -117,7 +117,7 @@ impl Call {
         let mut request = (codec.parse)(&text)
             .map_err(|why| Problem::invalid(format!("this is no request of {}: {why}", app.name)))?;
         drop(text);
-        let kind = (codec.kind)(&request);
+        let class = (codec.class)(&request);
         if let Some(key) = key {
             request = (codec.with_key)(&request, key).ok_or_else(|| {
                 Problem::invalid(format!("{} has no idempotency keys; leave the header Idempotency-Key out", app.name))
@@ -126,11 +126,11 @@ impl Call {
         if request.len() > request_max {
             return Err(Problem::too_long(request_max));
         }
-        Ok(Self { codec, request: budget.hold(request.into())?, kind })
+        Ok(Self { codec, request: budget.hold(request.into())?, class })
     }
 
-    pub(crate) const fn kind(&self) -> Kind {
-        self.kind
+    pub(crate) const fn class(&self) -> Class {
+        self.class
     }
 
     /// The encoding in which the caller has written the request, and expects the reply.
@@ -140,11 +140,7 @@ impl Call {
 
     /// Sends the request to the cluster, and returns the reply in the caller's encoding.
     pub(crate) async fn send(&self, client: &AsyncClient<Bytes>) -> Result<Bytes, Problem> {
-        let outcome = match self.kind {
-            Kind::Read => client.read(&self.request).await,
-            Kind::Write => client.write(&self.request).await,
-        };
-        let reply = Problem::of(outcome, self.kind, || client.last_error())?;
+        let reply = client.call_as(self.class, &self.request).await.map_err(|error| Problem::of(&error, self.class))?;
         (self.codec.show_reply)(&reply).map_err(|why| {
             let detail = format!("{why}; run this server with the version of the service that is in force");
             Problem::new(StatusCode::BAD_GATEWAY, "this server cannot decode the reply", detail).executed(Executed::Yes)
@@ -158,9 +154,6 @@ pub(crate) fn idempotency_key(headers: &HeaderMap) -> Result<Option<String>, Pro
     let Some(value) = headers.get("idempotency-key") else { return Ok(None) };
     let key = value.to_str().unwrap_or_default().trim();
     let key = key.strip_prefix('"').and_then(|key| key.strip_suffix('"')).unwrap_or(key);
-    if (1..=KEY_LEN_MAX).contains(&key.len()) {
-        Ok(Some(key.to_owned()))
-    } else {
-        Err(Problem::invalid(format!("an Idempotency-Key has 1 to {KEY_LEN_MAX} printable characters")))
-    }
+    check_key(key).map_err(|error| Problem::invalid(format!("invalid Idempotency-Key: {error}")))?;
+    Ok(Some(key.to_owned()))
 }

@@ -1,9 +1,8 @@
 //! Replies that explain a failure.
 
-use bytes::Bytes;
-use hovercraft_core::applier::{ONLY_READS, OVER_QUOTA};
-use hovercraft_core::service::KEY_REUSED;
-use hovercraft_runtime::client::{ConnectError, Kind, LastError, NotExecuted, Outcome};
+use hovercraft_runtime::client::{
+    CallError, CallErrorKind, Class, ConnectError, ConnectErrorKind, Executed, LastError,
+};
 use hyper::header::{ALLOW, CONNECTION, HeaderValue, RETRY_AFTER, WWW_AUTHENTICATE};
 use hyper::{Response, StatusCode};
 use serde_json::json;
@@ -13,22 +12,6 @@ use crate::response::{Body, response};
 /// Maximum length in bytes of the `detail` text of an error response. The text may quote the
 /// request, and is not charged to any memory budget.
 const DETAIL_MAX: usize = 2048;
-
-/// Whether the service has executed a request.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Executed {
-    Yes,
-    No,
-    Perhaps,
-}
-
-impl Executed {
-    /// Returns whether a request that was sent but never answered may have been executed. A write
-    /// may have been. A read changes nothing, so it counts as not executed.
-    pub(crate) fn without_reply(kind: Kind) -> Self {
-        if kind == Kind::Read { Self::No } else { Self::Perhaps }
-    }
-}
 
 /// A response that explains why there is no reply (RFC 9457).
 #[derive(Debug)]
@@ -56,6 +39,12 @@ impl Problem {
         Self { executed, ..self }
     }
 
+    /// Marks the request as sent but not answered. A write may have been executed. A read changes
+    /// nothing, so it counts as not executed.
+    pub(crate) fn unanswered(self, class: Class) -> Self {
+        self.executed(if class == Class::Read { Executed::No } else { Executed::Maybe })
+    }
+
     pub(crate) fn invalid(detail: impl Into<String>) -> Self {
         Self::new(StatusCode::BAD_REQUEST, "invalid request", detail)
     }
@@ -66,11 +55,11 @@ impl Problem {
         Self::new(StatusCode::PAYLOAD_TOO_LARGE, "the request is too long", detail)
     }
 
-    /// Adapts this error, which says that there is no memory for a reply, to the request's `kind`.
+    /// Adapts this error, which says that there is no memory for a reply, to the request's `class`.
     /// For a read it stays unchanged. For a write it warns that the write was executed, so the
     /// caller must not simply retry.
-    pub(crate) fn for_reply(self, kind: Kind) -> Self {
-        if kind == Kind::Read {
+    pub(crate) fn for_reply(self, class: Class) -> Self {
+        if class == Class::Read {
             return self;
         }
         let detail = format!("the request was executed; repeat it only with its Idempotency-Key: {}", self.detail);
@@ -92,9 +81,9 @@ impl Problem {
     /// Returns the error response for when the server cannot create a client of the cluster for the
     /// caller.
     pub(crate) fn no_client(error: &ConnectError) -> Self {
-        match error {
-            ConnectError::Key(error) => Self::forbidden("the client key cannot be used", error.to_string()),
-            other => Self::unavailable("the server cannot create a client", other.to_string()),
+        match error.kind() {
+            ConnectErrorKind::Key => Self::forbidden("the client key cannot be used", error.to_string()),
+            _ => Self::unavailable("the server cannot create a client", error.to_string()),
         }
     }
 
@@ -111,64 +100,38 @@ impl Problem {
         }
     }
 
-    /// Returns the service's reply if `outcome` is a success. Converts any other outcome into an
-    /// HTTP error response.
-    pub(crate) fn of(outcome: Outcome, kind: Kind, last_error: impl FnOnce() -> LastError) -> Result<Bytes, Self> {
-        let unknown = |status, title, cause: &str| {
-            let remedy = match kind {
-                Kind::Read => "You can repeat the request",
-                Kind::Write => {
-                    "You can repeat the request with the same Idempotency-Key; without one, read the state first"
-                }
-            };
-            Self::new(status, title, format!("{cause}. {remedy}")).executed(Executed::without_reply(kind))
+    /// Converts the error of a call with this `class` to an HTTP error response.
+    pub(crate) fn of(error: &CallError, class: Class) -> Self {
+        use CallErrorKind as Kind;
+
+        let (status, title) = match (error.kind(), error.executed()) {
+            (Kind::Unavailable, _) => return Self::not_accepted(error.diagnosis().unwrap_or(LastError::NoReply)),
+            (Kind::Overloaded, _) => (StatusCode::SERVICE_UNAVAILABLE, "the cluster did not admit the request in time"),
+            (Kind::Unauthenticated, _) => (StatusCode::FORBIDDEN, "the cluster refuses the client key"),
+            (Kind::PermissionDenied, _) => (StatusCode::FORBIDDEN, "the client key lacks the right to write"),
+            (Kind::OverQuota, _) => (StatusCode::INSUFFICIENT_STORAGE, "the quota is exceeded"),
+            (Kind::RequestTooLarge, _) => (StatusCode::PAYLOAD_TOO_LARGE, "the request is too long"),
+            (Kind::IdempotencyKeyReused, _) => (StatusCode::UNPROCESSABLE_ENTITY, "idempotency key reused"),
+            (Kind::Refused | Kind::Skipped, _) => (StatusCode::CONFLICT, "the cluster refuses the request"),
+            (Kind::Service | Kind::QueryPanicked | Kind::Misclassified | Kind::ReplyTooLarge, _) => {
+                (StatusCode::INTERNAL_SERVER_ERROR, "the service returned an error")
+            }
+            (_, Executed::No) => (StatusCode::SERVICE_UNAVAILABLE, "the request was not executed"),
+            (_, Executed::Maybe) => (StatusCode::GATEWAY_TIMEOUT, "no reply in time"),
+            (_, Executed::Yes) => (StatusCode::BAD_GATEWAY, "the reply is lost"),
         };
-        Err(match outcome {
-            Outcome::Ok(reply) => return Ok(reply),
-            Outcome::NotExecuted(NotExecuted::NeverSent) => Self::not_accepted(last_error()),
-            Outcome::NotExecuted(NotExecuted::Key(refusal)) => Self::not_accepted(LastError::Key(refusal)),
-            Outcome::NotExecuted(NotExecuted::Dropped | NotExecuted::Overloaded) => Self::unavailable(
-                "the cluster did not admit the request in time",
-                "the request was not executed; repeat it later",
-            ),
-            Outcome::NotExecuted(NotExecuted::Refused(reason)) if reason.starts_with(ONLY_READS) => {
-                Self::forbidden("the client key lacks the right to write", reason)
+        if error.executed() != Executed::Maybe {
+            return Self::new(status, title, error.reason()).executed(error.executed());
+        }
+
+        let cause = error.diagnosis().map_or_else(|| error.reason().to_owned(), |diagnosis| diagnosis.to_string());
+        let remedy = match class {
+            Class::Read => "You can repeat the request",
+            Class::Write => {
+                "You can repeat the request with the same Idempotency-Key; without one, read the state first"
             }
-            Outcome::NotExecuted(NotExecuted::Refused(reason)) if reason.starts_with(OVER_QUOTA) => {
-                Self::new(StatusCode::INSUFFICIENT_STORAGE, "the quota is exceeded", reason)
-            }
-            Outcome::NotExecuted(NotExecuted::Refused(reason)) => {
-                Self::new(StatusCode::CONFLICT, "the cluster refuses the request", reason)
-            }
-            Outcome::NotExecuted(other) => Self::unavailable("the request was not executed", format!("{other:?}")),
-            Outcome::TooLarge { limit } => Self::too_long(limit),
-            Outcome::ServiceError(message) if message == KEY_REUSED => {
-                Self::new(StatusCode::UNPROCESSABLE_ENTITY, "idempotency key reused", KEY_REUSED)
-            }
-            Outcome::ServiceError(message) => {
-                let message = String::from_utf8_lossy(&message).into_owned();
-                Self::new(StatusCode::INTERNAL_SERVER_ERROR, "the service returned an error", message)
-                    .executed(Executed::Yes)
-            }
-            Outcome::ReplyGone => {
-                Self::new(StatusCode::BAD_GATEWAY, "the reply is lost", "the request was executed; read the state")
-                    .executed(Executed::Yes)
-            }
-            Outcome::Unknown => match last_error() {
-                LastError::Key(refusal) => {
-                    unknown(StatusCode::FORBIDDEN, "the cluster refuses the client key", &refusal.to_string())
-                }
-                other => unknown(StatusCode::GATEWAY_TIMEOUT, "no reply in time", &other.to_string()),
-            },
-            Outcome::Expired => {
-                unknown(StatusCode::GATEWAY_TIMEOUT, "no reply", "the cluster no longer knows the request's session")
-            }
-            Outcome::ClusterReplaced => unknown(
-                StatusCode::GATEWAY_TIMEOUT,
-                "no reply",
-                "the cluster was replaced by a recovered or restored one while the request was in flight",
-            ),
-        })
+        };
+        Self::new(status, title, format!("{cause}. {remedy}")).unanswered(class)
     }
 
     pub(crate) fn response(self) -> Response<Body> {
@@ -176,7 +139,7 @@ impl Problem {
         let executed = match executed {
             Executed::Yes => "yes",
             Executed::No => "no",
-            Executed::Perhaps => "perhaps",
+            Executed::Maybe => "perhaps",
         };
         let body = json!({ "title": title, "status": status.as_u16(), "detail": detail, "executed": executed });
         let mut response = response(status, "application/problem+json", format!("{body}\n"));
@@ -203,8 +166,7 @@ mod tests {
 
     #[test]
     fn an_overload_tells_the_caller_to_repeat_its_write_later() {
-        let outcome = Outcome::NotExecuted(NotExecuted::Overloaded);
-        let problem = Problem::of(outcome, Kind::Write, || LastError::NoReply).unwrap_err();
+        let problem = Problem::of(&CallError::new(CallErrorKind::Overloaded, Executed::No, "busy"), Class::Write);
         assert_eq!((problem.title, problem.executed), ("the cluster did not admit the request in time", Executed::No));
         let response = problem.response();
         assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE);
@@ -212,8 +174,23 @@ mod tests {
     }
 
     #[test]
+    fn a_response_says_whether_the_call_was_executed() {
+        for (kind, class, of_call, status, executed) in [
+            (CallErrorKind::Skipped, Class::Write, Executed::No, 409, Executed::No),
+            (CallErrorKind::QueryPanicked, Class::Read, Executed::No, 500, Executed::No),
+            (CallErrorKind::ReplyTooLarge, Class::Write, Executed::Yes, 500, Executed::Yes),
+            (CallErrorKind::ReplyLost, Class::Write, Executed::Yes, 502, Executed::Yes),
+            (CallErrorKind::Timeout, Class::Write, Executed::Maybe, 504, Executed::Maybe),
+            (CallErrorKind::Timeout, Class::Read, Executed::Maybe, 504, Executed::No),
+        ] {
+            let problem = Problem::of(&CallError::new(kind, of_call, "reason"), class);
+            assert_eq!((problem.status.as_u16(), problem.executed), (status, executed), "{kind:?}");
+        }
+    }
+
+    #[test]
     fn a_write_whose_reply_has_no_room_counts_as_executed() {
-        let lost = [Kind::Read, Kind::Write].map(|kind| Problem::unavailable("full", "").for_reply(kind));
+        let lost = [Class::Read, Class::Write].map(|class| Problem::unavailable("full", "").for_reply(class));
         assert_eq!(lost.map(|of| (of.status.as_u16(), of.executed)), [(503, Executed::No), (502, Executed::Yes)]);
     }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_core::service::KEY_OF_SESSION;
-use hovercraft_runtime::client::Kind;
+use hovercraft_runtime::client::Class;
 use hovercraft_tls::Certified;
 use hyper::body::Incoming;
 use hyper::header::{self, HeaderName, HeaderValue};
@@ -180,7 +180,7 @@ impl Exchange<'_> {
                 call.send(&self.state.shared_client(&self.caller).map_err(|error| Problem::no_client(&error))?).await?
             }
         };
-        let reply = self.budget().hold(reply.into()).map_err(|full| full.for_reply(call.kind()))?;
+        let reply = self.budget().hold(reply.into()).map_err(|full| full.for_reply(call.class()))?;
         Ok(response(StatusCode::OK, call.codec().media_type, reply))
     }
 
@@ -204,7 +204,7 @@ impl Exchange<'_> {
     /// messages to the HTTP caller. The session ends when this HTTP connection closes.
     async fn begin_stream(&self, text: Bytes) -> Handled {
         let call = Call::parse(self.budget(), text, None)?;
-        if call.kind() == Kind::Write && self.head.method == Method::GET {
+        if call.class() == Class::Write && self.head.method == Method::GET {
             return Err(Problem::wrong_method("POST", "this request writes; send it as the body of POST /events"));
         }
         if idempotency_key(&self.head.headers)?.is_some() {
@@ -222,7 +222,7 @@ impl Exchange<'_> {
         let begin = async {
             let held = Session::open(self.state, &self.caller, (Lifetime::Connection, EXPIRY_DEFAULT), slot).await?;
             let first = event("reply", None, &held.session().call(&call).await?);
-            let first = self.budget().hold(first).map_err(|full| full.for_reply(call.kind()))?;
+            let first = self.budget().hold(first).map_err(|full| full.for_reply(call.class()))?;
             let reader = held.session().read_after(0)?;
             Ok(events::stream(Arc::clone(self.state), self.caller.clone(), first, reader, Some(held)))
         };

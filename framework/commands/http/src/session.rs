@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hovercraft_commands::any_app::Codec;
 use hovercraft_config::{ClientOptions, Frontend};
-use hovercraft_runtime::client::{ActsFor, Event, LastError};
+use hovercraft_runtime::client::{ActsFor, Event, Executed, LastError};
 use hovercraft_tokio::{AsyncClient, Subscription};
 use hyper::StatusCode;
 use serde_json::json;
@@ -21,7 +21,7 @@ use crate::backlog::Backlog;
 use crate::call::Call;
 use crate::caller::Caller;
 use crate::limits::Slot;
-use crate::problem::{Executed, Problem};
+use crate::problem::Problem;
 use crate::sse::event;
 use crate::state::State;
 use crate::sync::lock;
@@ -167,7 +167,7 @@ impl Session {
             if session.client.renew().await {
                 session.hear();
                 _ = opened.send(());
-                session.run(messages, stopping, options.give_up).await;
+                session.run(messages, stopping, options.timeout).await;
             }
         });
         match is_open.await {
@@ -272,7 +272,7 @@ impl Session {
         tokio::select! {
             biased;
             reply = call.send(&self.client) => reply,
-            end = self.ended() => Err(end.problem().executed(Executed::without_reply(call.kind()))),
+            end = self.ended() => Err(end.problem().unanswered(call.class())),
         }
     }
 
@@ -298,7 +298,7 @@ impl Session {
             return Ok(());
         }
         let detail = format!("{}. The session ends after its expiry time at the latest", self.client.last_error());
-        Err(Problem::new(StatusCode::GATEWAY_TIMEOUT, "no reply in time", detail).executed(Executed::Perhaps))
+        Err(Problem::new(StatusCode::GATEWAY_TIMEOUT, "no reply in time", detail).executed(Executed::Maybe))
     }
 
     /// Starts a stream of the session's events after the id `last`. Any earlier stream ends,

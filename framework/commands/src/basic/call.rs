@@ -35,7 +35,7 @@ pub(crate) fn run(args: Args) -> Result<ExitCode, Failure> {
     let request = (codec.parse)(&request).map_err(|why| {
         Failure::usage(format!("this is no request of {}: {why}", app.name)).means("Nothing was sent.")
     })?;
-    let reply = args.client.connect_as(app)?.send((codec.kind)(&request), request)?;
+    let reply = args.client.connect_as(app)?.call_as((codec.class)(&request), &request)?;
     let reply = (codec.show_reply)(&reply).map_err(|why| {
         Failure::new(format!("this program cannot decode the reply of {}: {why}", app.name))
             .means("The request was executed.")

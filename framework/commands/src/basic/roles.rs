@@ -82,7 +82,7 @@ fn run(
 ) -> Result<ExitCode, Failure> {
     logging::start();
     let configs: Vec<ClusterConfig> =
-        configs.iter().map(|path| ClusterConfig::load(path)).collect::<Result<_, _>>().map_err(Failure::usage)?;
+        configs.iter().map(ClusterConfig::load).collect::<Result<_, _>>().map_err(Failure::usage)?;
     let signals = StopSignals::listen()?;
     let role = start(&configs).map_err(|error| match error {
         RoleStartError::Config(_)

@@ -17,7 +17,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_config::ClientOptions;
-use hovercraft_runtime::client::{Completion, Kind, NotExecuted, Outcome, PipelinedClient, Ticket};
+use hovercraft_runtime::client::{CallError, CallErrorKind, Class, Completion, Executed, PipelinedClient, Ticket};
 use r2p2::{Address, Instant};
 use r2p2_udp::Clock;
 use rand::rngs::SmallRng;
@@ -345,8 +345,8 @@ impl<'a> Worker<'a> {
                 }
                 shared.submitted.fetch_add(1, Ordering::Relaxed);
                 own += 1;
-                let (kind, request) = load.draw();
-                self.submit(kind, request)?;
+                let (class, request) = load.draw();
+                self.submit(class, request)?;
             }
             self.wait(|request, reply| load.answered(request, reply))?;
             if plan.crashes.is_some_and(|(once_in, _)| self.rng.random_ratio(1, once_in)) {
@@ -367,7 +367,7 @@ impl<'a> Worker<'a> {
         let mut requests = requests.into_iter().peekable();
         while requests.peek().is_some() || !self.waiting.is_empty() {
             let room = READS_IN_FLIGHT - self.waiting.len();
-            requests.by_ref().take(room).try_for_each(|request| self.submit(Kind::Read, request))?;
+            requests.by_ref().take(room).try_for_each(|request| self.submit(Class::Read, request))?;
             self.wait(|_, _| {})?;
         }
         // The previous client continues in the next round.
@@ -391,10 +391,10 @@ impl<'a> Worker<'a> {
         Ok(client)
     }
 
-    fn submit(&mut self, kind: Kind, request: Bytes) -> io::Result<()> {
+    fn submit(&mut self, class: Class, request: Bytes) -> io::Result<()> {
         let call = self.shared.plan.clock.now();
-        let ticket = self.client()?.submit(kind, &request).map_err(io::Error::other)?;
-        let recorded = self.record.history.call(self.number + 1, call, (kind, request.clone()));
+        let ticket = self.client()?.submit_as(class, &request).map_err(io::Error::other)?;
+        let recorded = self.record.history.call(self.number + 1, call, (class, request.clone()));
         self.waiting.insert(ticket, (recorded, request, call));
         Ok(())
     }
@@ -415,40 +415,45 @@ impl<'a> Worker<'a> {
             let (recorded, request, call) = waiting.ok_or_else(|| io::Error::other("an operation completed twice"))?;
             record.retransmitted += u64::from(completion.attempts.saturating_sub(1));
             completion.from.into_iter().for_each(|from| *record.replies.entry(from).or_default() += 1);
-            let outcome = match &completion.outcome {
-                Outcome::Ok(reply) => {
+            let outcome = match &completion.result {
+                Ok(reply) => {
                     self.shared.note_reply(self.number, call, now);
                     answered(&request, reply);
                     record.history.ret(recorded, now, reply.clone());
                     "answered"
                 }
-                Outcome::ReplyGone => {
-                    record.history.executed(recorded, now);
-                    "reply gone"
-                }
-                Outcome::NotExecuted(NotExecuted::Refused(reason)) => {
-                    record.errors.push(format!("the cluster refused the request {}: {reason}", request.escape_ascii()));
-                    record.history.not_executed(recorded);
-                    "refused"
-                }
-                Outcome::NotExecuted(_) | Outcome::TooLarge { .. } => {
-                    record.history.not_executed(recorded);
-                    "not executed"
-                }
-                Outcome::Unknown => "unknown",
-                Outcome::Expired => "session expired",
-                Outcome::ClusterReplaced => "cluster replaced",
-                Outcome::ServiceError(why) => {
-                    let (request, why) = (request.escape_ascii(), String::from_utf8_lossy(why));
-                    record.errors.push(format!("the service reported an error for the request {request}: {why}"));
-                    "service error"
+                Err(error) => {
+                    match error.executed() {
+                        Executed::No => record.history.not_executed(recorded),
+                        Executed::Yes => record.history.executed(recorded, now),
+                        Executed::Maybe => {}
+                    }
+                    name_of_expected(error).unwrap_or_else(|| {
+                        record.errors.push(format!("the request {} has failed: {error}", request.escape_ascii()));
+                        "failed"
+                    })
                 }
             };
             *record.outcomes.entry(outcome).or_default() += 1;
-            if !matches!(completion.outcome, Outcome::Ok(_)) {
+            if completion.result.is_err() {
                 record.unanswered.get_or_insert(completion);
             }
         }
         Ok(())
     }
+}
+
+/// Names an error that faults of a cluster can cause. Returns `None` for one that shows a bug of the
+/// service or the load.
+fn name_of_expected(error: &CallError) -> Option<&'static str> {
+    use CallErrorKind as Kind;
+
+    Some(match error.kind() {
+        Kind::ReplyLost => "reply gone",
+        Kind::SessionExpired => "session expired",
+        Kind::ClusterReplaced => "cluster replaced",
+        Kind::Timeout | Kind::Unauthenticated if error.executed() == Executed::Maybe => "unknown",
+        Kind::Unavailable | Kind::Overloaded | Kind::Unauthenticated | Kind::RequestTooLarge => "not executed",
+        _ => return None,
+    })
 }

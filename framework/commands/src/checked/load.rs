@@ -2,12 +2,12 @@
 
 use bytes::Bytes;
 use history::History;
-use hovercraft_runtime::client::Kind;
+use hovercraft_runtime::client::Class;
 
 use crate::output::Failure;
 
-/// Operations of the clients: kind and body of each request, and the body of its reply.
-pub type ClientHistory = History<(Kind, Bytes), Bytes>;
+/// Operations of the clients: class and body of each request, and the body of its reply.
+pub type ClientHistory = History<(Class, Bytes), Bytes>;
 
 /// A workload for the `demo` command: it generates the clients' requests, and checks that the
 /// service's replies are correct.
@@ -32,7 +32,7 @@ pub trait CheckedLoad: Send + Sync {
 /// generates requests and observes their replies.
 pub trait CheckedClient {
     /// Draws the next request.
-    fn draw(&mut self) -> (Kind, Bytes);
+    fn draw(&mut self) -> (Class, Bytes);
 
     /// Called with each reply that this client receives, and the request that it answers.
     fn answered(&mut self, _request: &Bytes, _reply: &Bytes) {}

@@ -37,13 +37,22 @@ pub(super) struct Place {
     /// would be 0. `floor` is a lower bound on the time of day.
     clock: (UnixTime, UnixTime),
     timeline: Timeline,
+    reply_max: usize,
 }
 
 impl Place {
     fn of(at: &QueryContext) -> Self {
-        let clock = (at.clock().zero, at.clock().floor);
-        let (index, now, version, seed) = (at.index(), at.now().as_nanos(), at.version(), at.seed());
-        Self { index, now, version, seed, token: at.token(), client: at.client(), clock, timeline: at.timeline() }
+        Self {
+            index: at.index(),
+            now: at.now().as_nanos(),
+            version: at.version(),
+            seed: at.seed(),
+            token: at.token(),
+            client: at.client(),
+            clock: (at.clock().zero, at.clock().floor),
+            timeline: at.timeline(),
+            reply_max: at.reply_max(),
+        }
     }
 
     pub(super) fn context(self) -> QueryContext {
@@ -51,7 +60,8 @@ impl Place {
         let at = QueryContext::at(self.index)
             .with_time(Instant::from_nanos(self.now))
             .with_timeline(self.timeline)
-            .with_token(self.token);
+            .with_token(self.token)
+            .with_reply_max(self.reply_max);
         let at = at.with_version(self.version).with_seed(self.seed).with_clock(AgreedClock { zero, floor });
         self.client.map_or(at, |client| at.with_client(client))
     }
@@ -150,21 +160,23 @@ impl<M: StateMachine> StateMachine for Recorded<M> {
         matches!(split(request), Some((OPERATION, _, body)) if M::allow_over_quota(body))
     }
 
-    fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
+    fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
         let Some((OPERATION, number, body)) = split(request) else {
             return reply.refuse("only `demo` uses this cluster");
         };
+        context.set_reply_max(context.reply_max().saturating_sub(PLACE_LEN_MAX));
         let at = **context;
         self.record(&at, Call::Write(body.to_vec()), Some(number));
         let body = request.slice(HEAD_LEN..);
-        reply_at(&at, reply, |reply| self.machine.apply(context, &body, reply));
+        reply_at(&at, reply, |reply| self.machine.apply(&body, context, reply));
     }
 
-    fn query(&self, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
+    fn query(&self, request: &Bytes, context: &QueryContext, reply: &mut Reply) {
         match split(request) {
             Some((OPERATION, ..)) => {
                 let body = request.slice(HEAD_LEN..);
-                reply_at(context, reply, |reply| self.machine.query(context, &body, reply));
+                let context = &context.with_reply_max(context.reply_max().saturating_sub(PLACE_LEN_MAX));
+                reply_at(context, reply, |reply| self.machine.query(&body, context, reply));
             }
             Some((RECORD, first, _)) => self.report(first, reply),
             _ => reply.refuse("only `demo` uses this cluster"),

@@ -10,7 +10,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::{Buf, Bytes};
 use hovercraft_core::service::decode;
-use hovercraft_runtime::client::Kind;
+use hovercraft_runtime::client::Class;
 use r2p2::Instant;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
@@ -38,10 +38,10 @@ struct Client<'a> {
 }
 
 impl CheckedClient for Client<'_> {
-    fn draw(&mut self) -> (Kind, Bytes) {
-        let (kind, body) = (self.load.draw)(&mut self.rng, self.id);
+    fn draw(&mut self) -> (Class, Bytes) {
+        let (class, body) = (self.load.draw)(&mut self.rng, self.id);
         let number = self.load.operations.fetch_add(1, Ordering::Relaxed);
-        (kind, join(OPERATION, number, &body))
+        (class, join(OPERATION, number, &body))
     }
 }
 
@@ -130,13 +130,13 @@ impl Replay {
         let mut answered = Vec::new();
         for operation in history.operations() {
             let (Some(ret), Some(reply)) = (operation.ret, &operation.output) else { continue };
-            let (kind, request) = &operation.input;
+            let (class, request) = &operation.input;
             let decoded: Result<(Place, Vec<u8>), _> = decode(reply);
             let (Some((_, number, _)), Ok((place, reply))) = (split(request), decoded) else {
                 judgement.reason.get_or_insert_with(|| format!("a reply of {} bytes is malformed", reply.len()));
                 continue;
             };
-            let (call, writes) = (operation.call, *kind == Kind::Write);
+            let (call, writes) = (operation.call, *class == Class::Write);
             answered.push(Answered { call, ret, place, number, request: request.slice(HEAD_LEN..), reply, writes });
         }
 
@@ -235,11 +235,11 @@ mod tests {
         fn classify(request: &[u8]) -> Class {
             if request.is_empty() { Class::Read } else { Class::Write }
         }
-        fn apply(&mut self, _: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
+        fn apply(&mut self, request: &Bytes, _: &mut Context<'_>, reply: &mut Reply) {
             self.0 += u64::from(request[0]);
             reply.write(&self.0.to_be_bytes());
         }
-        fn query(&self, _: &QueryContext, _: &Bytes, reply: &mut Reply) {
+        fn query(&self, _: &Bytes, _: &QueryContext, reply: &mut Reply) {
             reply.write(&self.0.to_be_bytes());
         }
         fn snapshot(&self) -> Vec<u8> {
@@ -262,7 +262,7 @@ mod tests {
 
     impl Run {
         fn new() -> Self {
-            let draw: Draw = Arc::new(|_, _| (Kind::Write, Bytes::from_static(b"\x01")));
+            let draw: Draw = Arc::new(|_, _| (Class::Write, Bytes::from_static(b"\x01")));
             let load = Replay::new(draw, || Replica::new(Sum::default()), |request| format!("{request:?}"));
             Self { load, machine: Recorded::new(Sum::default()), history: ClientHistory::new(), index: 0, time: 0 }
         }
@@ -279,17 +279,17 @@ mod tests {
                 self.index += 1;
                 let mut effects = Effects::default();
                 let mut context = Context::new(QueryContext::at(self.index).with_seed(7), &mut effects);
-                StateMachine::apply(&mut self.machine, &mut context, request, &mut reply);
+                StateMachine::apply(&mut self.machine, request, &mut context, &mut reply);
             } else {
-                StateMachine::query(&self.machine, &QueryContext::at(self.index), request, &mut reply);
+                StateMachine::query(&self.machine, request, &QueryContext::at(self.index), &mut reply);
             }
             Bytes::copy_from_slice(reply.as_bytes())
         }
 
-        fn request(&mut self, body: &'static [u8]) -> (Kind, Bytes) {
+        fn request(&mut self, body: &'static [u8]) -> (Class, Bytes) {
             let number = self.load.operations.fetch_add(1, Ordering::Relaxed);
-            let kind = if body.is_empty() { Kind::Read } else { Kind::Write };
-            (kind, join(OPERATION, number, body))
+            let class = if body.is_empty() { Class::Read } else { Class::Write };
+            (class, join(OPERATION, number, body))
         }
 
         /// An operation whose reply arrives before the next one begins.
@@ -308,7 +308,7 @@ mod tests {
             load.judge(history, &mut |requests| {
                 let mut replies = ClientHistory::new();
                 for request in requests {
-                    let ticket = replies.call(0, Instant::ZERO, (Kind::Read, request.clone()));
+                    let ticket = replies.call(0, Instant::ZERO, (Class::Read, request.clone()));
                     replies.ret(ticket, Instant::ZERO, self.execute(&request));
                 }
                 Ok(replies)

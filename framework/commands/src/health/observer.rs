@@ -37,7 +37,7 @@ pub struct Observer {
 impl Observer {
     /// Opens a socket for each node of the configuration, and sends nothing yet.
     pub fn new(config: &ClusterConfig) -> Result<Self, Failure> {
-        let options = ClientOptions { give_up: TIMEOUT, ..config.client_options() };
+        let options = ClientOptions { timeout: TIMEOUT, ..config.client_options() };
         let roles = roles(config).map(|(name, address)| (name, address, None)).collect();
         let mut observer = Self { options, nodes: BTreeMap::new(), roles, epoch: 0, last: Interval::default() };
         observer.connect()?;

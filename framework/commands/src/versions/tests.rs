@@ -344,11 +344,11 @@ fn a_state_machine_may_write_other_snapshots_but_must_read_the_old_ones() {
         fn classify(_: &[u8]) -> Class {
             Class::Write
         }
-        fn apply(&mut self, _: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
+        fn apply(&mut self, request: &Bytes, _: &mut Context<'_>, reply: &mut Reply) {
             self.0 += request.len() as u32;
             if request.len() < 5 { reply.fail("too short") } else { reply.write(&self.0.to_le_bytes()) }
         }
-        fn query(&self, _: &QueryContext, _: &Bytes, _: &mut Reply) {}
+        fn query(&self, _: &Bytes, _: &QueryContext, _: &mut Reply) {}
         fn snapshot(&self) -> Vec<u8> {
             u64::from(self.0).to_le_bytes()[..WRITES].to_vec()
         }

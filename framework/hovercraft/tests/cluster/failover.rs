@@ -7,7 +7,7 @@ use hovercraft_config::ClientOptions;
 use hovercraft_config::{FanOut, Threads};
 use hovercraft_core::Mode;
 use hovercraft_core::node::StatusReport;
-use hovercraft_runtime::client::{Client, Kind, Outcome};
+use hovercraft_runtime::client::{Class, Client, Executed};
 
 use crate::harness::{Cluster, GUARD, counter, number};
 use crate::ledger::{Gate, Ledger};
@@ -53,13 +53,13 @@ fn five_nodes_survive_two_failures() {
     let mut cluster = Cluster::start_unicast(5);
     let mut client = cluster.client();
     for expected in 1..=5 {
-        assert_eq!(number(client.write(b"add a 1")), expected);
+        assert_eq!(number(client.call(b"add a 1")), expected);
     }
     cluster.stop(cluster.leader());
-    assert_eq!(number(client.write(b"add a 1")), 6);
+    assert_eq!(number(client.call(b"add a 1")), 6);
     cluster.stop(cluster.leader());
-    assert_eq!(number(client.write(b"add a 1")), 7);
-    assert_eq!(number(client.read(b"get a")), 7);
+    assert_eq!(number(client.call(b"add a 1")), 7);
+    assert_eq!(number(client.call_as(Class::Read, b"get a")), 7);
 }
 
 #[test]
@@ -68,14 +68,13 @@ fn no_write_is_acknowledged_without_a_majority() {
         config.fan_out = FanOut::Unicast;
         config.client.operation_timeout_ms = 300;
     });
-    let mut long_timeout = Client::<Bytes>::connect(&ClientOptions { give_up: GUARD, ..cluster.options() }).unwrap();
-    assert_eq!(number(long_timeout.write(b"add a 1")), 1);
+    let mut long_timeout = Client::<Bytes>::connect(&ClientOptions { timeout: GUARD, ..cluster.options() }).unwrap();
+    assert_eq!(number(long_timeout.call(b"add a 1")), 1);
     cluster.stop(0);
     cluster.stop(1);
     let mut client = cluster.client();
     for request in ["add a 1", "get a"] {
-        let outcome = client.write(request.as_bytes());
-        assert!(!matches!(outcome, Outcome::Ok(_) | Outcome::ServiceError(_)), "{outcome:?}");
+        assert_ne!(client.call(request.as_bytes()).unwrap_err().executed(), Executed::Yes);
     }
 }
 
@@ -93,10 +92,10 @@ fn heartbeats_do_not_wait_for_the_service() {
         || Ledger { gate: Some(Arc::clone(&gate)), ..Ledger::default() },
     );
     let mut client = cluster.pipelined();
-    client.submit(Kind::Write, b"add a 1").unwrap();
+    client.submit(b"add a 1").unwrap();
     assert_eq!(client.wait(GUARD).unwrap().len(), 1);
     let term = cluster.status(cluster.leader()).term;
-    client.submit(Kind::Write, b"wait").unwrap();
+    client.submit(b"wait").unwrap();
     client.flush().unwrap();
     // All nodes are in `apply` now and stay there for many election timeouts.
     gate.until_waiting(3);
@@ -111,7 +110,7 @@ fn heartbeats_do_not_wait_for_the_service() {
     }
     gate.open();
     let completions = client.wait(GUARD).unwrap();
-    assert_eq!(number(completions[0].outcome.clone()), 1);
+    assert_eq!(number(completions[0].result.clone()), 1);
     // A stopping node waits for its current operation, but not for the rest of its queue.
     cluster.stop(0);
 }
@@ -119,7 +118,7 @@ fn heartbeats_do_not_wait_for_the_service() {
 #[test]
 fn an_idle_node_blocks_instead_of_polling() {
     let cluster = Cluster::start_unicast(3);
-    assert_eq!(number(cluster.client().write(b"add a 1")), 1);
+    assert_eq!(number(cluster.client().call(b"add a 1")), 1);
     cluster.converge();
     let turns = |status: &StatusReport| (counter(status, "runtime.iterations"), counter(status, "runtime.sleeps"));
     let before = cluster.status(0);
@@ -139,15 +138,15 @@ fn check_failover(mut cluster: Cluster) {
     let mut expected = 0;
     for _ in 0..50 {
         expected += 1;
-        assert_eq!(number(client.write(b"add a 1")), expected);
-        assert_eq!(number(client.read(b"get a")), expected);
+        assert_eq!(number(client.call(b"add a 1")), expected);
+        assert_eq!(number(client.call_as(Class::Read, b"get a")), expected);
     }
     cluster.converge();
     cluster.stop(cluster.leader());
     for _ in 0..50 {
         expected += 1;
-        assert_eq!(number(client.write(b"add a 1")), expected);
-        assert_eq!(number(client.read(b"get a")), expected);
+        assert_eq!(number(client.call(b"add a 1")), expected);
+        assert_eq!(number(client.call_as(Class::Read, b"get a")), expected);
     }
     cluster.converge();
 }

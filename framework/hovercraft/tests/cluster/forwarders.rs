@@ -15,7 +15,7 @@ use hovercraft_control::roles::{self, RoleStartError};
 use hovercraft_core::service::BoxError;
 use hovercraft_core::{Class, Context, Mode, NodeId, QueryContext, Reply, StateMachine};
 use hovercraft_multicast::RoleStatus;
-use hovercraft_runtime::client::{Client, Kind, Outcome, PipelinedClient};
+use hovercraft_runtime::client::{Client, PipelinedClient};
 use r2p2::Address;
 use r2p2::message::MessageHead;
 use r2p2::wire::{Extensions, MessageType, Packet, Policy};
@@ -37,15 +37,15 @@ fn operations_pass_the_gateway_and_every_credit_returns() {
         let mut client = PipelinedClient::<Bytes>::connect(&cluster.options()).unwrap();
         let long = [&b"add "[..], &[b'x'; 10_000]].concat();
         for round in 0..200 {
-            client.submit(Kind::Write, b"add 1").unwrap();
-            client.submit(Kind::Read, b"get").unwrap();
+            client.submit(b"add 1").unwrap();
+            client.submit_as(Class::Read, b"get").unwrap();
             if round % 20 == 0 {
-                client.submit(Kind::Write, &long).unwrap();
+                client.submit(&long).unwrap();
             }
         }
         cluster.until(|| {
             let done = client.wait(Duration::from_millis(100)).unwrap();
-            assert!(done.iter().all(|completion| matches!(completion.outcome, Outcome::Ok(_))), "{done:?}");
+            assert!(done.iter().all(|completion| completion.result.is_ok()), "{done:?}");
             client.outstanding() == 0
         });
         let mut status = RoleStatus::default();
@@ -105,11 +105,13 @@ fn clients_continue_while_the_gateway_restarts() {
             drop(gateway);
             gateway = roles::gateway(&cluster.config).unwrap();
         }
-        assert_eq!(client.write(b"add 1"), Outcome::Ok(expected.to_string().into()));
+        let before = client.position();
+        assert_eq!(client.call(b"add 1"), Ok(expected.to_string().into()));
+        assert!(client.position() > before, "a reply through the gateway names its entry");
     }
     drop(gateway);
     // Without a gateway, clients send to the nodes directly.
-    assert_eq!(client.write(b"add 1"), Outcome::Ok("31".into()));
+    assert_eq!(client.call(b"add 1"), Ok("31".into()));
 }
 
 #[test]
@@ -126,12 +128,12 @@ fn a_router_spreads_requests_over_changing_workers() {
     let mut client = PipelinedClient::<Bytes>::connect(&options).unwrap();
     let answered = |client: &mut PipelinedClient, count: usize| {
         for _ in 0..count {
-            client.submit(Kind::Write, b"add 1").unwrap();
+            client.submit(b"add 1").unwrap();
         }
         let mut sum = 0;
         while client.outstanding() > 0 {
             for done in client.wait(GUARD).unwrap() {
-                assert!(matches!(done.outcome, Outcome::Ok(_)), "{done:?}");
+                assert!(done.result.is_ok(), "{done:?}");
                 sum += 1;
             }
         }
@@ -180,12 +182,12 @@ fn one_aggregator_serves_several_groups() {
             // The leader may order the first request alone, and a single entry does not use the
             // aggregator. A bundle would be such an entry.
             for _ in 0..3 {
-                client.submit(Kind::Write, b"add 1").unwrap();
+                client.submit(b"add 1").unwrap();
                 client.flush().unwrap();
             }
             while client.outstanding() > 0 {
                 let done = client.wait(GUARD).unwrap();
-                assert!(done.iter().all(|done| matches!(done.outcome, Outcome::Ok(_))), "{done:?}");
+                assert!(done.iter().all(|done| done.result.is_ok()), "{done:?}");
             }
             progress().iter().zip(start).all(|(now, start)| *now > start + 20)
         });
@@ -245,12 +247,12 @@ fn plain_servers_behind_the_router_answer_clients_directly() {
         }
         let mut client = PipelinedClient::<Bytes>::connect(&config.client_options()).unwrap();
         for number in 0..100 {
-            client.submit(Kind::Write, format!("request {number}").as_bytes()).unwrap();
+            client.submit(format!("request {number}").as_bytes()).unwrap();
         }
         let mut from: Vec<Address> = Vec::new();
         while client.outstanding() > 0 {
             for done in client.wait(GUARD).unwrap() {
-                let Outcome::Ok(reply) = &done.outcome else { panic!("{done:?}") };
+                let Ok(reply) = &done.result else { panic!("{done:?}") };
                 assert!(reply.starts_with(b"request "));
                 from.extend(done.from);
             }
@@ -329,12 +331,12 @@ impl StateMachine for Sum {
         if request == b"get" { Class::Read } else { Class::Write }
     }
 
-    fn apply(&mut self, _: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
+    fn apply(&mut self, request: &Bytes, _: &mut Context<'_>, reply: &mut Reply) {
         self.0 += std::str::from_utf8(&request[4..]).ok().and_then(|amount| amount.parse().ok()).unwrap_or(0);
         reply.write(self.0.to_string().as_bytes());
     }
 
-    fn query(&self, _: &QueryContext, _: &Bytes, reply: &mut Reply) {
+    fn query(&self, _: &Bytes, _: &QueryContext, reply: &mut Reply) {
         reply.write(self.0.to_string().as_bytes());
     }
 

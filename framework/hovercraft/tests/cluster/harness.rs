@@ -1,10 +1,12 @@
 //! A cluster whose nodes are threads of the test process.
 
+use std::fmt::Debug;
 use std::fs;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use bytes::Bytes;
 use hovercraft_config::ClientOptions;
 use hovercraft_config::keys::create_cluster;
 use hovercraft_config::{ClusterConfig, FanOut, LocalPorts, Threads};
@@ -12,7 +14,7 @@ use hovercraft_control::admin::{self, Operator, StatusError};
 use hovercraft_control::node::RunningNode;
 use hovercraft_core::NodeId;
 use hovercraft_core::node::StatusReport;
-use hovercraft_runtime::client::{Client, Outcome, PipelinedClient};
+use hovercraft_runtime::client::{CallError, CallErrorKind, Client, Executed, PipelinedClient};
 use r2p2_udp::Clock;
 
 use crate::ledger::Ledger;
@@ -161,11 +163,16 @@ pub(crate) fn counter(status: &StatusReport, name: &str) -> u64 {
     found.unwrap_or_else(|| panic!("the status has no counter {name}")).value
 }
 
-pub(crate) fn number(outcome: Outcome) -> u64 {
-    match outcome {
-        Outcome::Ok(reply) => std::str::from_utf8(&reply).unwrap().parse().unwrap(),
-        other => panic!("{other:?}"),
-    }
+#[track_caller]
+pub(crate) fn number(reply: Result<Bytes, CallError>) -> u64 {
+    std::str::from_utf8(&reply.unwrap()).unwrap().parse().unwrap()
+}
+
+/// Returns the kind of an error, and whether its request was executed.
+#[track_caller]
+pub(crate) fn failure<T: Debug>(result: Result<T, CallError>) -> (CallErrorKind, Executed) {
+    let error = result.unwrap_err();
+    (error.kind(), error.executed())
 }
 
 /// A directory that is removed when this value is dropped.

@@ -21,7 +21,7 @@ impl StateMachine for Ledger {
         if request.starts_with(b"get ") { Class::Read } else { Class::Write }
     }
 
-    fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
+    fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
         let words: Vec<&[u8]> = request.splitn(3, |byte| *byte == b' ').collect();
         match words[..] {
             [b"add", name, amount] => {
@@ -38,13 +38,14 @@ impl StateMachine for Ledger {
                 self.gate.as_ref().unwrap().wait();
                 reply.write(b"1");
             }
+            [b"fail"] => reply.fail("requested by the test"),
             [b"doom", ..] => context.set_timer(0, context.now()).unwrap(),
             [b"panic", ..] => panic!("requested by the test"),
             _ => reply.write(b"?"),
         }
     }
 
-    fn query(&self, _: &QueryContext, request: &Bytes, reply: &mut Reply) {
+    fn query(&self, request: &Bytes, _: &QueryContext, reply: &mut Reply) {
         let name = &request[4..];
         assert_ne!(name, b"panic", "requested by the test");
         reply.write(self.numbers.get(name).unwrap_or(&0).to_string().as_bytes());

@@ -1,5 +1,7 @@
 //! Clusters of nodes in this process, with real threads, real sockets on loopback and real clients.
 
+#[cfg(not(loom))]
+mod calls;
 mod failover;
 mod forwarders;
 mod harness;

@@ -7,11 +7,11 @@ use bytes::Bytes;
 use hovercraft_config::ClientOptions;
 use hovercraft_config::{FanOut, Threads};
 use hovercraft_control::admin::Operator;
-use hovercraft_core::Mode;
-use hovercraft_runtime::client::{Client, Kind, Outcome};
+use hovercraft_core::{Mode, Position};
+use hovercraft_runtime::client::{CallErrorKind, Class, Client, Executed};
 use hovercraft_runtime::node::NodeError;
 
-use crate::harness::{Cluster, GUARD, counter, number};
+use crate::harness::{Cluster, GUARD, counter, failure, number};
 use crate::ledger::Ledger;
 
 #[test]
@@ -21,8 +21,8 @@ fn mode_unreplicated_executes_requests() {
         config.fan_out = FanOut::Unicast;
     });
     let mut client = cluster.client();
-    assert_eq!(number(client.write(b"add a 2")), 2);
-    assert_eq!(number(client.read(b"get a")), 2);
+    assert_eq!(number(client.call(b"add a 2")), 2);
+    assert_eq!(number(client.call_as(Class::Read, b"get a")), 2);
     let status = cluster.status(0);
     assert_eq!((&status.mode[..], &status.service[..]), ("unreplicated", "ledger"));
 }
@@ -44,17 +44,17 @@ fn many_requests_in_flight_are_each_executed_once() {
     let mut replies = Vec::new();
     let mut submitted = 0;
     while replies.len() < total {
-        while submitted < total && client.submit(Kind::Write, b"add a 1").is_ok() {
+        while submitted < total && client.submit(b"add a 1").is_ok() {
             submitted += 1;
         }
         for completion in client.wait(GUARD).unwrap() {
-            assert!(completion.entry_index.is_some());
-            replies.push(number(completion.outcome));
+            replies.push(number(completion.result));
         }
     }
     replies.sort_unstable();
     assert!(replies.into_iter().eq(1..=total as u64), "a write was lost or executed twice");
     assert_eq!(client.outstanding(), 0);
+    assert!(client.position() > Position::default());
     cluster.converge();
     // Every node has executed all writes and answered some of them.
     let statuses = cluster.statuses();
@@ -72,9 +72,9 @@ fn each_read_is_executed_once() {
         config.timing.tolerate_stalls();
     });
     let mut client = cluster.client();
-    assert_eq!(number(client.write(b"add a 1")), 1);
+    assert_eq!(number(client.call(b"add a 1")), 1);
     for _ in 0..100 {
-        assert_eq!(number(client.read(b"get a")), 1);
+        assert_eq!(number(client.call_as(Class::Read, b"get a")), 1);
     }
     // A read that was retransmitted after its reply may still be in progress.
     cluster.until(|| {
@@ -91,16 +91,18 @@ fn long_requests_and_replies_use_several_datagrams() {
     let cluster = Cluster::start_unicast(3);
     let mut client = cluster.client();
     let long = "x".repeat(50_000);
-    let Outcome::Ok(reply) = client.write(format!("echo {long}").as_bytes()) else { panic!("no reply") };
+    let Ok(reply) = client.call(format!("echo {long}").as_bytes()) else { panic!("no reply") };
     assert!(reply == long.as_bytes());
     // The client rejects a request that exceeds the limit by one byte before it sends anything.
     let limit = cluster.config.limits.request_max;
-    assert_eq!(client.write(&vec![b'x'; limit + 1]), Outcome::TooLarge { limit });
+    let too_large = client.call(&vec![b'x'; limit + 1]).unwrap_err();
+    assert_eq!((too_large.kind(), too_large.executed()), (CallErrorKind::RequestTooLarge, Executed::No));
+    assert!(too_large.reason().contains(&format!("{limit} bytes")), "{too_large}");
     // The nodes reject it if the client does not know the limit.
     let mut unlimited =
         Client::<Bytes>::connect(&ClientOptions { request_max: 2 * limit, ..cluster.options() }).unwrap();
-    assert_eq!(unlimited.write(&vec![b'x'; limit + 1]), Outcome::TooLarge { limit });
-    assert_eq!(number(unlimited.write(b"add a 1")), 1);
+    assert_eq!(unlimited.call(&vec![b'x'; limit + 1]), Err(too_large));
+    assert_eq!(number(unlimited.call(b"add a 1")), 1);
 }
 
 #[test]
@@ -115,10 +117,10 @@ fn requests_survive_lost_and_duplicated_datagrams() {
         let mut client = cluster.pipelined();
         let mut replies = Vec::new();
         for _ in 0..500 {
-            client.submit(Kind::Write, b"add a 1").unwrap();
+            client.submit(b"add a 1").unwrap();
         }
         while client.outstanding() > 0 {
-            replies.extend(client.wait(GUARD).unwrap().into_iter().map(|completion| number(completion.outcome)));
+            replies.extend(client.wait(GUARD).unwrap().into_iter().map(|completion| number(completion.result)));
         }
         replies.sort_unstable();
         assert!(replies.into_iter().eq(1..=500), "a write was lost or executed twice");
@@ -131,7 +133,7 @@ fn requests_survive_lost_and_duplicated_datagrams() {
         // bodies.
         let mut client = cluster.client();
         cluster.until(|| {
-            (0..20).for_each(|_| assert_eq!(number(client.write(b"add a 0")), 500));
+            (0..20).for_each(|_| assert_eq!(number(client.call(b"add a 0")), 500));
             cluster.statuses().iter().any(|status| counter(status, "node.bodies_fetched") > 0)
         });
     }
@@ -150,7 +152,7 @@ fn invalid_datagrams_are_counted_and_ignored() {
         }
     }
     let mut client = cluster.client();
-    assert_eq!(number(client.write(b"add a 1")), 1);
+    assert_eq!(number(client.call(b"add a 1")), 1);
     cluster.until(|| {
         cluster.statuses().iter().all(|status| {
             counter(status, "socket.datagrams_dropped_too_long.requests") == 1
@@ -169,7 +171,7 @@ fn a_sessionless_request_is_answered_in_the_format_of_the_published_implementati
         config.timing.tolerate_stalls();
     });
     let mut client = cluster.client();
-    assert_eq!(number(client.write(b"add a 5")), 5);
+    assert_eq!(number(client.call(b"add a 5")), 5);
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     socket.set_read_timeout(Some(GUARD)).unwrap();
     for (rid, policy, body) in [(0x0102_u16, 2, "add a 1"), (0x0103, 3, "get a")] {
@@ -196,9 +198,9 @@ fn the_group_continues_when_the_entry_on_which_the_service_panics_is_skipped() {
             config.threads = threads;
         });
         let mut client = cluster.client();
-        assert_eq!(number(client.write(b"add a 5")), 5);
+        assert_eq!(number(client.call(b"add a 5")), 5);
         let mut other = cluster.pipelined();
-        other.submit(Kind::Write, b"panic now").unwrap();
+        other.submit(b"panic now").unwrap();
         let mut halted = None;
         cluster.until(|| {
             assert_eq!(other.wait(Duration::from_millis(10)).unwrap(), []);
@@ -217,8 +219,8 @@ fn the_group_continues_when_the_entry_on_which_the_service_panics_is_skipped() {
             }
             cluster.guard();
         };
-        assert!(matches!(&done.outcome, Outcome::ServiceError(why) if why.starts_with(b"the request was skipped")));
-        assert_eq!(number(client.write(b"add a 1")), 6);
+        assert_eq!(failure(done.result), (CallErrorKind::Skipped, Executed::No));
+        assert_eq!(number(client.call(b"add a 1")), 6);
         cluster.converge();
     }
 }
@@ -230,7 +232,7 @@ fn a_panic_in_apply_stops_a_node_without_a_group() {
         config.fan_out = FanOut::Unicast;
     });
     let mut client = cluster.pipelined();
-    client.submit(Kind::Write, b"panic now").unwrap();
+    client.submit(b"panic now").unwrap();
     while !cluster.nodes[0].as_ref().is_some_and(|node| node.is_finished()) {
         assert_eq!(client.wait(Duration::from_millis(10)).unwrap(), []);
         cluster.guard();
@@ -244,9 +246,8 @@ fn a_panic_in_apply_stops_a_node_without_a_group() {
 fn a_panic_in_query_becomes_an_error_reply() {
     let cluster = Cluster::start_unicast(3);
     let mut client = cluster.client();
-    let outcome = client.read(b"get panic");
-    assert!(matches!(outcome, Outcome::ServiceError(_)), "{outcome:?}");
-    assert_eq!(number(client.write(b"add a 1")), 1);
+    assert_eq!(failure(client.call_as(Class::Read, b"get panic")), (CallErrorKind::QueryPanicked, Executed::No));
+    assert_eq!(number(client.call(b"add a 1")), 1);
 }
 
 #[test]
@@ -258,9 +259,9 @@ fn a_replica_whose_state_differs_is_repaired() {
             Ledger { numbers: [(Bytes::from("b"), u64::from(is_first))].into(), ..Ledger::default() }
         };
         let cluster = Cluster::with_service(3, |config| config.threads = threads, service);
-        assert_eq!(number(cluster.client().write(b"add a 5")), 5);
+        assert_eq!(number(cluster.client().call(b"add a 5")), 5);
         cluster.until(|| counter(&cluster.status(0), "node.states_repaired") == 1);
-        assert_eq!(number(cluster.client().write(b"add b 2")), 2);
+        assert_eq!(number(cluster.client().call(b"add b 2")), 2);
         cluster.converge();
     }
 }

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use hovercraft_config::{ClusterConfig, Durability, FanOut, LocalPorts, Threads};
 use hovercraft_control::admin::Operator;
-use hovercraft_core::NodeId;
 use hovercraft_core::admin::AdminCommand;
 use hovercraft_core::node::StatusReport;
+use hovercraft_core::{Class, NodeId};
 
 use crate::harness::{Cluster, counter, number};
 
@@ -28,7 +28,7 @@ fn durable_nodes_continue_from_their_stored_data() {
             for node in 0..3 {
                 for _ in 0..10 {
                     expected += 1;
-                    assert_eq!(number(client.write(b"add a 1")), expected);
+                    assert_eq!(number(client.call(b"add a 1")), expected);
                 }
                 cluster.stop(node);
                 cluster.restart(node);
@@ -40,7 +40,7 @@ fn durable_nodes_continue_from_their_stored_data() {
                 cluster.restart(node);
             }
         }
-        assert_eq!(number(client.read(b"get a")), expected);
+        assert_eq!(number(client.call_as(Class::Read, b"get a")), expected);
         cluster.converge();
         let status = cluster.status(0);
         assert_eq!(status.durability, durability.name());
@@ -58,7 +58,7 @@ fn a_node_without_its_data_joins_again_after_its_peers_restarted() {
         config.data_dir.clone_from(&config.runtime_dir);
     });
     let mut client = cluster.client();
-    assert_eq!(number(client.write(b"add a 1")), 1);
+    assert_eq!(number(client.call(b"add a 1")), 1);
     cluster.converge();
     for node in 0..3 {
         cluster.stop(node);
@@ -67,14 +67,14 @@ fn a_node_without_its_data_joins_again_after_its_peers_restarted() {
     for node in 0..3 {
         cluster.restart(node);
     }
-    assert_eq!(number(client.write(b"add a 1")), 2);
+    assert_eq!(number(client.call(b"add a 1")), 2);
     cluster.until(|| cluster.voters() == [(1, 2), (2, 1), (3, 1)]);
     cluster.stop(1);
-    assert_eq!(number(client.write(b"add a 1")), 3, "the new incarnation must count towards the majority");
+    assert_eq!(number(client.call(b"add a 1")), 3, "the new incarnation must count towards the majority");
     cluster.restart(1);
     cluster.stop(0);
     cluster.restart(0);
-    assert_eq!(number(client.write(b"add a 1")), 4, "after a restart, the node continues as its new incarnation");
+    assert_eq!(number(client.call(b"add a 1")), 4, "after a restart, the node continues as its new incarnation");
     cluster.converge();
     assert_eq!(cluster.voters(), [(1, 2), (2, 1), (3, 1)]);
 }
@@ -84,18 +84,18 @@ fn a_node_without_its_data_joins_again_after_its_peers_restarted() {
 fn a_memory_mode_node_returns_as_a_new_incarnation() {
     let mut cluster = Cluster::start_unicast(3);
     let mut client = cluster.client();
-    assert_eq!(number(client.write(b"add a 1")), 1);
+    assert_eq!(number(client.call(b"add a 1")), 1);
     for (node, voters) in [(2, [(1, 1), (2, 1), (3, 2)]), (0, [(1, 2), (2, 1), (3, 2)]), (2, [(1, 2), (2, 1), (3, 3)])]
     {
         cluster.stop(node);
         cluster.restart(node);
         cluster.until(|| cluster.voters() == voters);
     }
-    assert_eq!(number(client.write(b"add a 1")), 2);
+    assert_eq!(number(client.call(b"add a 1")), 2);
     cluster.converge();
     // The new incarnation counts towards the majority, so another node may stop.
     cluster.stop(1);
-    assert_eq!(number(client.write(b"add a 1")), 3);
+    assert_eq!(number(client.call(b"add a 1")), 3);
 
     // Two of three nodes have lost their data, so there is no majority that could add a node.
     cluster.stop(2);
@@ -115,7 +115,7 @@ fn a_durable_cluster_can_move_to_other_addresses() {
         config.durability = Some(Durability::Os);
         config.data_dir.clone_from(&config.runtime_dir);
     });
-    assert_eq!(number(cluster.client().write(b"add a 1")), 1);
+    assert_eq!(number(cluster.client().call(b"add a 1")), 1);
     for snapshot in [false, true] {
         if snapshot {
             let options = cluster.options();
@@ -132,7 +132,7 @@ fn a_durable_cluster_can_move_to_other_addresses() {
         let ports = LocalPorts::free(3).unwrap();
         cluster.config.nodes = ClusterConfig::local(3, &ports).nodes;
         (0..3).for_each(|node| cluster.restart(node));
-        assert_eq!(number(cluster.client().write(b"add a 1")), 2 + u64::from(snapshot));
+        assert_eq!(number(cluster.client().call(b"add a 1")), 2 + u64::from(snapshot));
         cluster.converge();
     }
 }
@@ -145,13 +145,13 @@ fn nodes_join_as_voters_and_as_learners() {
         config.nodes[3].join = true;
     });
     let mut client = cluster.client();
-    assert_eq!(number(client.write(b"add a 1")), 1);
+    assert_eq!(number(client.call(b"add a 1")), 1);
     cluster.until(|| cluster.voters() == [(1, 1), (2, 1), (3, 1), (4, 1)]);
     cluster.converge();
     cluster.stop(3);
     cluster.config.nodes[3].learner = true;
     cluster.restart(3);
     cluster.until(|| cluster.voters() == [(1, 1), (2, 1), (3, 1)]);
-    assert_eq!(number(client.write(b"add a 1")), 2);
+    assert_eq!(number(client.call(b"add a 1")), 2);
     cluster.converge();
 }

@@ -67,7 +67,7 @@ fn unknown_and_stopped_nodes_are_reported() {
         config.mode = Mode::Unreplicated;
         config.fan_out = FanOut::Unicast;
     });
-    let options = ClientOptions { give_up: Duration::from_millis(50), ..cluster.options() };
+    let options = ClientOptions { timeout: Duration::from_millis(50), ..cluster.options() };
     assert!(matches!(admin::status(&options, NodeId(9)), Err(StatusError::NoSuchNode { .. })));
     let mut cluster = cluster;
     cluster.stop(0);

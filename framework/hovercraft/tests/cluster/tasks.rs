@@ -11,10 +11,10 @@ use bytes::Bytes;
 use hovercraft::client::AsyncClient;
 use hovercraft_config::ClientOptions;
 use hovercraft_config::{FanOut, Threads};
-use hovercraft_runtime::client::{Event, NotExecuted, Outcome};
+use hovercraft_runtime::client::{CallErrorKind, Class, Event, Executed};
 use tokio::runtime::{Builder, Runtime};
 
-use crate::harness::{Cluster, config, counter, number};
+use crate::harness::{Cluster, config, counter, failure, number};
 use crate::ledger::{Gate, Ledger};
 
 fn runtime() -> Runtime {
@@ -28,15 +28,15 @@ fn tasks_share_one_client_and_each_operation_is_executed_once() {
     let options = ClientOptions { outstanding_max: 16, ..cluster.options() };
     runtime().block_on(async {
         let client = AsyncClient::<Bytes>::connect(&options).unwrap();
-        let tasks: Vec<_> = (0..500).map(|_| tokio::spawn(client.write(b"add a 1"))).collect();
+        let tasks: Vec<_> = (0..500).map(|_| tokio::spawn(client.call(b"add a 1"))).collect();
         let mut replies = BTreeSet::new();
         for task in tasks {
             replies.insert(number(task.await.unwrap()));
         }
         assert_eq!(replies, (1..=500).collect());
-        assert_eq!(number(client.read(b"get a").await), 500);
+        assert_eq!(number(client.call_as(Class::Read, b"get a").await), 500);
         let limit = options.request_max;
-        assert_eq!(client.write(&vec![b'x'; limit + 1]).await, Outcome::TooLarge { limit });
+        assert_eq!(failure(client.call(&vec![b'x'; limit + 1]).await), (CallErrorKind::RequestTooLarge, Executed::No));
     });
     cluster.converge();
     let opened: u64 = counter(&cluster.status(0), "applier.sessions_opened");
@@ -54,13 +54,13 @@ fn a_dropped_future_gives_its_operation_up_and_makes_room_for_another() {
     let options = ClientOptions { outstanding_max: 1, ..cluster.options() };
     runtime().block_on(async {
         let client = AsyncClient::<Bytes>::connect(&options).unwrap();
-        let waiting = tokio::spawn(client.write(b"wait"));
+        let waiting = tokio::spawn(client.call(b"wait"));
         gate.until_waiting(3);
         waiting.abort();
         assert!(waiting.await.unwrap_err().is_cancelled());
         gate.open();
         // The only permit is free again, and the next operation follows the dropped one.
-        assert_eq!(number(client.write(b"add a 1").await), 1);
+        assert_eq!(number(client.call(b"add a 1").await), 1);
     });
 }
 
@@ -88,9 +88,9 @@ fn calls_wait_for_room_in_order_and_a_dropped_one_is_not_executed() {
     let options = ClientOptions { outstanding_max: 1, ..cluster.options() };
     runtime().block_on(async {
         let client = AsyncClient::<Bytes>::connect(&options).unwrap();
-        let mut calls = vec![begin(client.write(b"wait")).await];
+        let mut calls = vec![begin(client.call(b"wait")).await];
         for _ in 0..10 {
-            calls.push(begin(client.write(b"add a 1")).await);
+            calls.push(begin(client.call(b"add a 1")).await);
         }
         drop(calls.remove(5));
         let tasks: Vec<_> = calls.into_iter().rev().map(tokio::spawn).collect();
@@ -98,7 +98,7 @@ fn calls_wait_for_room_in_order_and_a_dropped_one_is_not_executed() {
         for (task, sum) in tasks.into_iter().zip((1..=9).rev()) {
             assert_eq!(number(task.await.unwrap()), sum);
         }
-        assert_eq!(number(client.read(b"get a").await), 9);
+        assert_eq!(number(client.call_as(Class::Read, b"get a").await), 9);
     });
 }
 
@@ -107,17 +107,17 @@ fn a_dropped_call_that_the_window_has_held_back_is_not_executed() {
     let (cluster, gate) = gated();
     runtime().block_on(async {
         let client = AsyncClient::<Bytes>::connect(&cluster.options()).unwrap();
-        let mut calls = vec![begin(client.write(b"wait")).await];
+        let mut calls = vec![begin(client.call(b"wait")).await];
         gate.until_waiting(1);
         for _ in 0..200 {
-            calls.push(begin(client.write(b"add a 1")).await);
+            calls.push(begin(client.call(b"add a 1")).await);
         }
-        drop(begin(client.write(b"add a 1000")).await);
+        drop(begin(client.call(b"add a 1000")).await);
         gate.open();
         for call in calls {
             number(call.await);
         }
-        assert_eq!(number(client.read(b"get a").await), 200);
+        assert_eq!(number(client.call_as(Class::Read, b"get a").await), 200);
     });
 }
 
@@ -126,20 +126,18 @@ fn the_wait_for_room_counts_towards_the_timeout_and_leaves_no_outcome_unknown() 
     let (cluster, gate) = gated();
     runtime().block_on(async {
         let long_timeout = AsyncClient::<Bytes>::connect(&cluster.options()).unwrap();
-        assert_eq!(number(long_timeout.read(b"get a").await), 0);
-        let options = ClientOptions { outstanding_max: 1, give_up: Duration::from_secs(2), ..cluster.options() };
+        assert_eq!(number(long_timeout.call_as(Class::Read, b"get a").await), 0);
+        let options = ClientOptions { outstanding_max: 1, timeout: Duration::from_secs(2), ..cluster.options() };
         let client = AsyncClient::<Bytes>::connect(&options).unwrap();
         while !client.renew().await {}
-        let (sent, waiting) = (begin(client.write(b"wait")).await, begin(client.write(b"add a 1")).await);
-        assert_eq!(sent.await, Outcome::Unknown);
+        let (sent, waiting) = (begin(client.call(b"wait")).await, begin(client.call(b"add a 1")).await);
+        assert_eq!(failure(sent.await), (CallErrorKind::Timeout, Executed::Maybe));
         gate.open();
         // The call has room now, and the group would answer it at once.
-        let outcome = waiting.await;
-        assert!(
-            matches!(outcome, Outcome::NotExecuted(NotExecuted::Overloaded | NotExecuted::NeverSent)),
-            "{outcome:?}"
-        );
-        assert_eq!(number(long_timeout.read(b"get a").await), 0);
+        let (kind, executed) = failure(waiting.await);
+        assert!(matches!(kind, CallErrorKind::Overloaded | CallErrorKind::Unavailable), "{kind:?}");
+        assert_eq!(executed, Executed::No);
+        assert_eq!(number(long_timeout.call_as(Class::Read, b"get a").await), 0);
     });
 }
 
@@ -149,11 +147,11 @@ fn every_subscription_gets_every_message_once_and_the_end_of_the_session() {
     runtime().block_on(async {
         let client = AsyncClient::<Bytes>::connect(&cluster.options()).unwrap();
         // The first message waits for a subscription.
-        assert_eq!(number(client.write(b"tell one").await), 1);
+        assert_eq!(number(client.call(b"tell one").await), 1);
         let mut first = client.subscribe();
         assert_eq!(first.next().await, Some(Event::Message { number: 1, body: "one".into() }));
         let mut subscriptions = [first, client.subscribe()];
-        assert_eq!(number(client.write(b"tell two").await), 1);
+        assert_eq!(number(client.call(b"tell two").await), 1);
         for subscription in &mut subscriptions {
             assert_eq!(subscription.next().await, Some(Event::Message { number: 2, body: "two".into() }));
         }
@@ -161,7 +159,7 @@ fn every_subscription_gets_every_message_once_and_the_end_of_the_session() {
         for subscription in &mut subscriptions {
             assert_eq!(subscription.next().await, Some(Event::SessionEnded));
         }
-        assert_eq!(number(client.write(b"tell three").await), 1);
+        assert_eq!(number(client.call(b"tell three").await), 1);
         let [first, _] = &mut subscriptions;
         assert_eq!(first.next().await, Some(Event::Message { number: 1, body: "three".into() }));
     });
@@ -176,10 +174,10 @@ fn operations_end_with_the_runtime_of_their_client() {
     let second = runtime();
     second.block_on(async {
         // Without a session the client holds both operations.
-        let (write, read) = (begin(client.write(b"add a 1")).await, begin(client.read(b"get a")).await);
+        let (write, read) = (begin(client.call(b"add a 1")).await, begin(client.call_as(Class::Read, b"get a")).await);
         drop(tokio::task::spawn_blocking(move || drop(first)).await);
-        for outcome in [write.await, read.await, client.write(b"add a 1").await] {
-            assert_eq!(outcome, Outcome::NotExecuted(NotExecuted::NeverSent));
+        for result in [write.await, read.await, client.call(b"add a 1").await] {
+            assert_eq!(failure(result), (CallErrorKind::Cancelled, Executed::No));
         }
     });
 }

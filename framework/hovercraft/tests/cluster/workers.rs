@@ -7,9 +7,9 @@ use hovercraft_config::{ClusterConfig, FanOut, Threads};
 use hovercraft_control::admin::Operator;
 use hovercraft_core::admin::{AdminCommand, Operation};
 use hovercraft_core::service::{Bytewise, Needs, Parallel, ParallelMachine};
-use hovercraft_runtime::client::{Kind, Outcome, PipelinedClient};
+use hovercraft_runtime::client::{CallErrorKind, Class, Executed, PipelinedClient};
 
-use crate::harness::{Cluster, GUARD, counter, number};
+use crate::harness::{Cluster, GUARD, counter, failure, number};
 use crate::ledger::Ledger;
 
 /// The first letter of the second word names the partition. Requests about `a` are long.
@@ -40,20 +40,20 @@ fn workers_execute_long_requests_and_only_the_one_that_panics_can_be_skipped() {
         let finish = |client: &mut PipelinedClient<Bytes>, count| {
             let mut outcomes = Vec::new();
             cluster.until(|| {
-                outcomes.extend(client.wait(Duration::from_millis(10)).unwrap().into_iter().map(|done| done.outcome));
+                outcomes.extend(client.wait(Duration::from_millis(10)).unwrap().into_iter().map(|done| done.result));
                 outcomes.len() == count
             });
             outcomes
         };
         for request in [b"add a 1", b"add b 1"].repeat(200) {
-            pipelined.submit(Kind::Write, request).unwrap();
+            pipelined.submit(request).unwrap();
         }
         assert_eq!(finish(&mut pipelined, 400).into_iter().map(number).sum::<u64>(), 200 * 201);
         let mut client = cluster.client();
-        assert_eq!(number(client.read(b"get a")), 200);
+        assert_eq!(number(client.call_as(Class::Read, b"get a")), 200);
         cluster.until(|| counter(&cluster.status(0), "applier.requests_on_workers") > 0);
 
-        pipelined.submit(Kind::Write, b"panic a").unwrap();
+        pipelined.submit(b"panic a").unwrap();
         cluster.until(|| {
             assert_eq!(pipelined.wait(Duration::from_millis(10)).unwrap(), []);
             cluster.statuses().iter().all(|status| status.halted.is_some())
@@ -66,16 +66,16 @@ fn workers_execute_long_requests_and_only_the_one_that_panics_can_be_skipped() {
             skip_panic(&cluster, &mut operator);
             cluster.status(0).applied >= index
         });
-        assert!(matches!(finish(&mut pipelined, 1)[0], Outcome::ServiceError(_)));
-        assert_eq!(number(client.write(b"add a 1")), 201);
+        assert_eq!(failure(finish(&mut pipelined, 1).remove(0)), (CallErrorKind::Skipped, Executed::No));
+        assert_eq!(number(client.call(b"add a 1")), 201);
 
         // The timer fires with one of the additions or with a tick entry. No addition is lost
         // with it.
-        pipelined.submit(Kind::Write, b"doom a").unwrap();
+        pipelined.submit(b"doom a").unwrap();
         let mut outcomes = Vec::new();
         for _ in 0..20 {
             outcomes.extend(pipelined.wait(Duration::from_micros(50)).unwrap());
-            pipelined.submit(Kind::Write, b"add b 1").unwrap();
+            pipelined.submit(b"add b 1").unwrap();
         }
         cluster.until(|| {
             outcomes.extend(pipelined.wait(Duration::from_millis(10)).unwrap());
@@ -84,7 +84,7 @@ fn workers_execute_long_requests_and_only_the_one_that_panics_can_be_skipped() {
             status.skipped.get(1).is_some_and(|index| status.applied >= *index)
         });
         finish(&mut pipelined, 21 - outcomes.len());
-        assert_eq!(number(client.read(b"get b")), 220);
+        assert_eq!(number(client.call_as(Class::Read, b"get b")), 220);
     }
 }
 

@@ -18,7 +18,7 @@ use bytes::Bytes;
 use hovercraft_config::ClientOptions;
 use hovercraft_core::client::{Contacts, Endpoint, LastError, Receivers};
 use hovercraft_multicast::fan_out::{Group, SenderError};
-use hovercraft_runtime::client::{ConnectError, Kind, Outcome};
+use hovercraft_runtime::client::{CallError, Class, ConnectError};
 use r2p2::client::ClientConfig;
 use r2p2::{Address, Instant};
 use r2p2_udp::{Clock, SetupError};
@@ -41,7 +41,7 @@ pub enum Target {
         /// Address of the server.
         address: Address,
         /// Time after which a client gives up an operation.
-        give_up: Duration,
+        timeout: Duration,
     },
 }
 
@@ -55,8 +55,8 @@ impl Target {
     fn client(&self, seed: u64) -> Result<(Endpoint, UdpSocket), SenderError> {
         match *self {
             Self::Cluster(ref options) => Ok((options.endpoint(seed), options.socket()?)),
-            Self::Server { address, give_up } => {
-                let config = ClientConfig { sessions: false, give_up, ..ClientConfig::default() };
+            Self::Server { address, timeout } => {
+                let config = ClientConfig { sessions: false, timeout, ..ClientConfig::default() };
                 let group = Receivers::Unicast(vec![address]);
                 let core = Endpoint::new(
                     config,
@@ -77,14 +77,14 @@ impl Target {
 
 /// A request, optionally followed by a second one once it is answered. Both together count as one
 /// operation.
-#[derive(Clone, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Request {
-    /// Kind of the request (read or write).
-    pub kind: Kind,
+    /// Whether the request reads or writes.
+    pub class: Class,
     /// Body of the request.
     pub body: Bytes,
     /// Request to send after the reply to this one.
-    pub then: Option<(Kind, Bytes)>,
+    pub then: Option<(Class, Bytes)>,
 }
 
 /// An endless stream of requests. Every thread has its own.
@@ -92,8 +92,8 @@ pub trait Requests {
     /// Draws the next request.
     fn draw(&mut self) -> Request;
 
-    /// The class of the request that was drawn last. Each class gets percentiles of its own.
-    fn class(&self) -> Option<&'static str> {
+    /// A label for the request that was drawn last. Each label gets percentiles of its own.
+    fn label(&self) -> Option<&'static str> {
         None
     }
 
@@ -103,13 +103,14 @@ pub trait Requests {
 
 /// An operation that has ended.
 #[derive(Clone, Copy, Debug)]
+#[non_exhaustive]
 pub struct Ended<'a> {
     /// Time of submission to the client, by the clock in [`Options`].
     pub sent: Instant,
     /// Time at which its end was observed.
     pub at: Instant,
-    /// Outcome of the operation.
-    pub outcome: &'a Outcome,
+    /// The reply, or the reason why there is none.
+    pub result: Result<&'a Bytes, &'a CallError>,
 }
 
 /// Creates the request stream of a thread; the argument is the thread's number, from 0.
@@ -236,7 +237,7 @@ pub enum GeneratorError {
     System(#[from] io::Error),
     /// A client rejected the submission of a request.
     #[error("a client rejected a request: {0}")]
-    Submit(hovercraft_runtime::client::SubmitError),
+    Submit(r2p2::client::SubmitError),
     /// No operation has had a reply for [`Options::silence_max`], or the key is refused.
     #[error("no operation was answered for {silence:.1?}: {last_error}")]
     Silent {
@@ -421,7 +422,7 @@ mod tests {
         let silent = UdpSocket::bind("127.0.0.1:0").expect("a free port");
         let server = Address::from(silent.local_addr().expect("a bound socket has an address"));
         let limit = Duration::from_millis(50);
-        let target = Target::Server { address: server, give_up: limit / 2 };
+        let target = Target::Server { address: server, timeout: limit / 2 };
         let options =
             Options { silence_max: Some(limit), ..options(target, Pace::Closed { window: 1 }, LONG, LONG, None) };
         let ended = run(&options, &|_| Box::new(Ping), &mut Heard::default());
@@ -438,7 +439,7 @@ mod tests {
         (config.insecure, config.fan_out) = (true, FanOut::Unicast);
         config.nodes[0].requests = silent.local_addr().expect("a bound socket has an address").into();
         let mut client = config.client_options();
-        client.give_up = Duration::from_millis(10);
+        client.timeout = Duration::from_millis(10);
         let once =
             options(Target::Cluster(Box::new(client)), Pace::Closed { window: 1 }, Duration::ZERO, LONG, Some(2));
         let load = |options| run(&options, &|_| Box::new(Ping), &mut Heard::default());
@@ -453,7 +454,7 @@ mod tests {
     }
 
     fn load(server: Address, pace: Pace, warm_up: Duration, duration: Duration, max: Option<u64>) -> Report {
-        let target = Target::Server { address: server, give_up: Duration::from_secs(2) };
+        let target = Target::Server { address: server, timeout: Duration::from_secs(2) };
         let options = options(target, pace, warm_up, duration, max);
         let mut heard = Heard::default();
         let report = run(&options, &|_| Box::new(Ping), &mut heard).expect("the load runs");
@@ -467,7 +468,7 @@ mod tests {
 
     impl Requests for Ping {
         fn draw(&mut self) -> Request {
-            Request { kind: Kind::Write, body: Bytes::from_static(b"ping"), then: None }
+            Request { class: Class::Write, body: Bytes::from_static(b"ping"), then: None }
         }
     }
 

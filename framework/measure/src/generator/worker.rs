@@ -6,7 +6,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_core::client::{Endpoint, EndpointOutput, LastError, Recipient};
-use hovercraft_runtime::client::{Completion, ConnectError, Kind, NotExecuted, Outcome, SubmitError, Ticket};
+use hovercraft_runtime::client::{CallErrorKind, ConnectError, Executed};
+use r2p2::client::{Class, Completion, NotExecuted, Outcome, SubmitError, Ticket};
 use r2p2::{Address, Instant};
 use r2p2_udp::datapath::{Datapath, ReceiveBatch, SocketId, TransmitBatch};
 use r2p2_udp::{Protected, Provider, Queues, Setup, SetupError, SocketOptions};
@@ -68,15 +69,15 @@ struct Waiting {
 /// The requests that an operation may still send.
 struct Sequel {
     /// Request to send after the reply.
-    then: Option<(Kind, Bytes)>,
+    then: Option<(Class, Bytes)>,
     /// A copy of the submitted request, to resubmit it if the client gives up without having sent
     /// it.
-    again: Option<(Kind, Bytes)>,
+    again: Option<(Class, Bytes)>,
 }
 
 impl Waiting {
     #[inline]
-    fn new(operation: InFlight, then: Option<(Kind, Bytes)>, again: Option<(Kind, Bytes)>) -> Self {
+    fn new(operation: InFlight, then: Option<(Class, Bytes)>, again: Option<(Class, Bytes)>) -> Self {
         Self { operation, sequel: (then.is_some() || again.is_some()).then(|| Box::new(Sequel { then, again })) }
     }
 }
@@ -238,12 +239,12 @@ impl<'a> Worker<'a> {
             {
                 budget -= 1;
                 let request = requests.draw();
-                let again = self.shared.options.retries_unsent.then(|| (request.kind, request.body.clone()));
+                let again = self.shared.options.retries_unsent.then(|| (request.class, request.body.clone()));
                 let client = &mut self.clients[due.client];
-                match client.core.submit(now, request.kind, request.body) {
+                match client.core.submit(now, request.class, request.body) {
                     Ok(ticket) => {
                         client.touched = true;
-                        let operation = self.load.submitted(due, now).in_class(requests.class());
+                        let operation = self.load.submitted(due, now).in_class(requests.label());
                         client.waiting.insert(ticket, Waiting::new(operation, request.then, again));
                     }
                     Err(SubmitError::Full { .. }) => self.load.refused(due),
@@ -304,31 +305,39 @@ impl<'a> Worker<'a> {
                 Outcome::NotExecuted(NotExecuted::Overloaded | NotExecuted::NeverSent) => (sequel.again, sequel.then),
                 _ => (None, None),
             };
-            if let Some((kind, body)) = next
-                && let Ok(ticket) = client.core.submit(now, kind, body.clone())
+            if let Some((class, body)) = next
+                && let Ok(ticket) = client.core.submit(now, class, body.clone())
             {
-                let again = self.shared.options.retries_unsent.then_some((kind, body));
+                let again = self.shared.options.retries_unsent.then_some((class, body));
                 return client.waiting.insert(ticket, Waiting::new(operation, then, again));
             }
         }
-        requests.ended(&Ended { sent: operation.sent(), at: now, outcome: &completion.outcome });
-        let end = match completion.outcome {
-            Outcome::Ok(_) => {
+
+        let result = client.core.result(now, completion.outcome);
+        requests.ended(&Ended { sent: operation.sent(), at: now, result: result.as_ref() });
+        let end = match result {
+            Ok(_) => {
                 self.shared.answered.fetch_add(1, Ordering::Relaxed);
                 End::Answered
             }
-            Outcome::Unknown => End::TimedOut,
-            // This is no sign of overload: the cluster would refuse the request at any rate.
-            Outcome::NotExecuted(NotExecuted::Refused(reason)) => {
-                self.failure.get_or_insert_with(|| format!("not executed: {reason}"));
-                End::Failed
-            }
-            Outcome::NotExecuted(_) | Outcome::TooLarge { .. } => End::Refused,
-            Outcome::Expired | Outcome::ClusterReplaced | Outcome::ReplyGone => End::Failed,
-            Outcome::ServiceError(why) => {
-                self.failure.get_or_insert_with(|| String::from_utf8_lossy(&why).into_owned());
-                End::Failed
-            }
+            Err(error) => match (error.kind(), error.executed()) {
+                (CallErrorKind::Timeout | CallErrorKind::Unauthenticated, Executed::Maybe) => End::TimedOut,
+                (
+                    CallErrorKind::Unavailable
+                    | CallErrorKind::Overloaded
+                    | CallErrorKind::Unauthenticated
+                    | CallErrorKind::RequestTooLarge,
+                    _,
+                ) => End::Refused,
+                (CallErrorKind::SessionExpired | CallErrorKind::ClusterReplaced | CallErrorKind::ReplyLost, _) => {
+                    End::Failed
+                }
+                // This is no sign of overload: the request would fail at any rate.
+                _ => {
+                    self.failure.get_or_insert_with(|| error.to_string());
+                    End::Failed
+                }
+            },
         };
         self.load.ended(operation, now, end);
     }

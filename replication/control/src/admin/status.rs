@@ -16,7 +16,7 @@ use hovercraft_config::ClientOptions;
 use hovercraft_runtime::client::ConnectError;
 use hovercraft_runtime::client::Connection;
 
-/// Returns the status of `node`. Waits for its reply for at most [`ClientOptions::give_up`].
+/// Returns the status of `node`. Waits for its reply for at most [`ClientOptions::timeout`].
 ///
 /// # Errors
 /// Why no status was received, and what to do about it.
@@ -35,7 +35,7 @@ pub fn status(options: &ClientOptions, node: NodeId) -> Result<StatusReport, Sta
 }
 
 /// Returns the status of the gateway, router or aggregator at `address`. Waits for its reply for
-/// at most [`ClientOptions::give_up`].
+/// at most [`ClientOptions::timeout`].
 ///
 /// # Errors
 /// Why no status was received, and what to do about it.
@@ -54,7 +54,7 @@ fn ask(mut client: Connection, options: &ClientOptions, address: Address) -> Res
     let ticket = client.submit_admin(address, Bytes::from_static(b"status"))?;
     loop {
         // The core ends every operation by itself, so the timeout of a single wait does not matter.
-        let completed = client.wait(options.give_up).map_err(StatusError::Socket)?;
+        let completed = client.wait(options.timeout).map_err(StatusError::Socket)?;
         if let Some(completion) = completed.into_iter().find(|completion| completion.ticket == ticket) {
             return Ok(completion.outcome);
         }

@@ -91,7 +91,7 @@ impl MetricsListener {
         let stop = Waker::new(poll.registry(), STOP).map_err(refused)?;
         let keys = KeyWatch::load(&options.keys)?;
         let connections = Connections::new(poll, mio::net::TcpListener::from_std(listener), keys).map_err(refused)?;
-        let options = ClientOptions { give_up: TIMEOUT, ..options };
+        let options = ClientOptions { timeout: TIMEOUT, ..options };
         let mut reporter = Reporter { subject, options, clock: Clock::new(), last: None };
         let serve = move || connections.serve(|request| reporter.answer(request));
         let thread = thread::Builder::new().name("metrics".to_owned()).spawn(serve).map_err(MetricsError::Thread)?;

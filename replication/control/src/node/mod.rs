@@ -11,8 +11,8 @@
 //! # struct Counter(u64);
 //! # impl StateMachine for Counter {
 //! #     fn classify(_: &[u8]) -> Class { Class::Write }
-//! #     fn apply(&mut self, _: &mut Context, _: &Bytes, _: &mut Reply) { self.0 += 1 }
-//! #     fn query(&self, _: &QueryContext, _: &Bytes, _: &mut Reply) {}
+//! #     fn apply(&mut self, _: &Bytes, _: &mut Context, _: &mut Reply) { self.0 += 1 }
+//! #     fn query(&self, _: &Bytes, _: &QueryContext, _: &mut Reply) {}
 //! #     fn snapshot(&self) -> Vec<u8> { Vec::new() }
 //! #     fn restore(&mut self, _: &[u8]) -> Result<(), hovercraft_core::service::BoxError> { Ok(()) }
 //! # }

@@ -47,6 +47,7 @@ use crate::log::settings::Settings;
 use crate::log::tick_entry::TickEntry;
 use crate::membership::Membership;
 use crate::panics::catch;
+use crate::reasons::SKIPPED;
 pub use crate::restore::RestoreError;
 use crate::service::table::{Meter, scope};
 use crate::service::{Descriptor, Machine, QueryContext, Reply, SnapshotView, Timers};
@@ -63,7 +64,6 @@ use frozen::Head;
 use health::Health;
 use pipeline::Pipeline;
 pub use r2p2::wire::MESSAGE_COST;
-pub use refusal::{ONLY_READS, OVER_QUOTA, REASON_EVICTED};
 pub use replicated::ApplyReport;
 use replicated::{Replicated, Turn};
 use reply_writer::{ReplyWriter, Response};
@@ -547,7 +547,7 @@ impl Applier {
             Admission::Refuse => self.refuse(shared, of, &refusal::of_incompatibility(&self.settings().service), send),
             Admission::Duplicate(remembered) => {
                 if is_replier {
-                    let reply = Response::of_duplicate(&remembered, &mut self.counters);
+                    let reply = Response::of_duplicate(&remembered, index, &mut self.counters);
                     self.reply_writer.send(request, &reply, &mut self.counters, send);
                 }
                 Effect::Duplicate
@@ -587,7 +587,7 @@ impl Applier {
     /// before. "Not executed" would then be false, so the client gets the original reply.
     fn refuse_over_quota(&mut self, shared: &Shared, of: &Committed, send: &mut Transmit<'_>) -> Effect {
         let reply = self.reply_writer.new_reply();
-        if !self.replicated.repeat_reply(&shared.context, &of.body, reply) {
+        if !self.replicated.repeat_reply(&of.body, &shared.context, reply) {
             self.counters.writes_over_quota += 1;
             return self.refuse(shared, of, &refusal::of_quota(self.settings().quota.bytes()), send);
         }
@@ -743,7 +743,7 @@ impl Applier {
         let Some(session) = request.session else { return self.count(Effect::NoCachedReply) };
         let lookup = self.sessions().lookup(session.client, request.key, session.seq);
         let reply = match &lookup {
-            Lookup::Executed(remembered) => Response::of_duplicate(remembered, &mut self.counters),
+            Lookup::Executed(remembered) => Response::of_duplicate(remembered, self.last_begun(), &mut self.counters),
             // Sessions that are yet to be opened are unknown too. Their ids are greater than the
             // applied index.
             Lookup::NoSession if (1..=self.applied()).contains(&session.client) => {
@@ -978,6 +978,12 @@ impl Applier {
         self.replicated.applied()
     }
 
+    /// Index of the last entry of which any operation was applied. It exceeds
+    /// [`applied`](Self::applied) while a bundle is partly executed.
+    pub fn last_begun(&self) -> LogIndex {
+        self.applied() + u64::from(self.replicated.is_in_bundle())
+    }
+
     /// Returns what the node needs to know about the applied state, such as when the next timer is
     /// due. The driver passes it to [`Node::handle_apply_report`](crate::Node::handle_apply_report)
     /// together with the applied index.
@@ -1093,12 +1099,11 @@ impl Applier {
     }
 }
 
-/// Writes the error reply for a request that is not executed, because an administrator has told the
-/// cluster to skip it.
+/// Refuses a request, because an operator has told the cluster to skip it.
 #[cold]
 fn skip(Committed { index, entry, .. }: &Committed, reply: &mut Reply) {
     tracing::warn!(index, identity = ?entry.request.identity, "entry skipped by decision of the operator");
-    reply.fail("the request was skipped by decision of the operator");
+    reply.refuse(SKIPPED);
 }
 
 /// Lets the service execute a read. A panic becomes an error reply.
@@ -1109,7 +1114,7 @@ fn query(
     reply: &mut Reply,
     counters: &mut ApplierCounters,
 ) {
-    if let Err(message) = catch(|| service.query(context, body, reply)) {
+    if let Err(message) = catch(|| service.query(body, context, reply)) {
         reply_writer::fail_read(index, &message, reply, counters);
     }
 }

@@ -4,18 +4,9 @@
 //! A refusal is cached and hashed like a reply. So these texts depend only on replicated state,
 //! and changing one makes replicas with different programs diverge.
 
+use crate::reasons::{ONLY_READS, OVER_QUOTA};
 use crate::service::Descriptor;
 use crate::session::Compatibility;
-
-/// Beginning of the error message for a write that is refused because the client's credential (key)
-/// permits only reads.
-pub const ONLY_READS: &str = "the key of this client permits only reads";
-
-/// Start of the reason for a write that is refused because the tables exceed the cluster's quota.
-pub const OVER_QUOTA: &str = "the cluster's data exceeds its quota";
-
-/// Replaces the reason for a refusal once it has left the reply cache.
-pub const REASON_EVICTED: &str = "the nodes no longer know the reason";
 
 /// Error text for a request that made the service panic on the leader, while it was decoded or
 /// classified as a read or write.

@@ -262,6 +262,7 @@ impl Replicated {
             token_offset: self.numbering.token_offset(),
             partition: PartitionScope::NONE,
             quota: self.settings.quota.bytes(),
+            reply_max: self.settings.reply_max as u32,
         }
     }
 
@@ -527,20 +528,20 @@ impl Replicated {
     pub(super) fn begin(&mut self, number: u64, time: Instant, entry: &Entry, body: &Bytes) -> bool {
         let class = if entry.read_only { Class::Read } else { Class::Write };
         let context = self.context(number, time, self.sessions.caller(&entry.request));
-        catch(|| self.service.begin(&context, class, body)).unwrap_or(false)
+        catch(|| self.service.begin(body, &context, class)).unwrap_or(false)
     }
 
     /// Lets the service execute a write.
     #[inline(always)]
     pub(super) fn write(&mut self, context: QueryContext, body: &Bytes, reply: &mut Reply) -> Result<(), Panic> {
-        catch(|| self.service.apply(&mut Context::new(context, &mut self.effects), body, reply))
+        catch(|| self.service.apply(body, &mut Context::new(context, &mut self.effects), reply))
             .map_err(|message| Panic { cause: Cause::Write, message })
     }
 
     /// Writes the reply that is stored under the request's idempotency key, and returns whether
     /// there is one. The leader may have refused the request because decoding it panics.
-    pub(super) fn repeat_reply(&self, context: &QueryContext, body: &[u8], reply: &mut Reply) -> bool {
-        catch(|| self.service.repeat_reply(context, body, reply)).unwrap_or(false)
+    pub(super) fn repeat_reply(&self, body: &[u8], context: &QueryContext, reply: &mut Reply) -> bool {
+        catch(|| self.service.repeat_reply(body, context, reply)).unwrap_or(false)
     }
 
     /// Merges `effects`, the timers and the messages to clients that a write has produced, into the

@@ -13,6 +13,7 @@ use super::{ApplierConfig, ApplierCounters, Transmit};
 use crate::id::{ClusterId, LogIndex};
 use crate::log::entry::{Bundling, RequestHead};
 use crate::log::settings::Settings;
+use crate::reasons::{QUERY_PANICKED, REASON_EVICTED, REPLY_TOO_LARGE};
 use crate::service::Reply;
 use crate::session::{CachedReply, Remembered};
 
@@ -107,17 +108,20 @@ impl<'a> Response<'a> {
 
     /// Creates the response to a duplicate of an executed write, from the result that its session
     /// has cached.
-    pub(super) fn of_duplicate(remembered: &'a Remembered, counters: &mut ApplierCounters) -> Self {
+    ///
+    /// An evicted reply has lost its index, so the response names `latest`, an entry that is not older
+    /// than the write. The client's position must cover every write that it knows to be executed.
+    pub(super) fn of_duplicate(remembered: &'a Remembered, latest: LogIndex, counters: &mut ApplierCounters) -> Self {
         match remembered {
             Remembered::Reply(CachedReply { index, status, body }) => {
                 Self { index: Some(*index), status: *status, body }
             }
             Remembered::Refused => {
-                Self { index: None, status: Some(ReplyStatus::Refused), body: super::REASON_EVICTED.as_bytes() }
+                Self { index: None, status: Some(ReplyStatus::Refused), body: REASON_EVICTED.as_bytes() }
             }
             Remembered::Gone => {
                 counters.replies_gone += 1;
-                Self::empty(None, Some(ReplyStatus::ReplyGone))
+                Self::empty(Some(latest), Some(ReplyStatus::ReplyGone))
             }
         }
     }
@@ -392,7 +396,7 @@ pub(super) fn finish_reply(reply: &mut Reply, counters: &mut ApplierCounters) {
 fn fail_too_long(reply: &mut Reply, counters: &mut ApplierCounters) {
     // Not the status TOO LARGE, which says that the request was not executed.
     counters.replies_too_long += 1;
-    reply.fail(&format!("executed, but the reply is longer than the limit of {} bytes", reply.remaining()));
+    reply.fail(&format!("{REPLY_TOO_LARGE}is longer than the limit of {} bytes", reply.remaining()));
 }
 
 /// The status with which a reply is sent and cached; `None` for success.
@@ -404,7 +408,7 @@ pub(super) fn status_of(reply: &Reply) -> Option<ReplyStatus> {
 pub(super) fn fail_read(index: LogIndex, message: &str, reply: &mut Reply, counters: &mut ApplierCounters) {
     tracing::warn!(index, message, "the service panicked in a query");
     counters.reads_panicked += 1;
-    reply.fail(&format!("the service panicked: {message}"));
+    reply.fail(&format!("{QUERY_PANICKED}{message}"));
 }
 
 #[cfg(test)]

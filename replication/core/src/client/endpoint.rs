@@ -11,16 +11,18 @@
 
 use bytes::Bytes;
 use r2p2::client::{
-    Client, ClientConfig, ClientCounters, ClientOutput, Completion, Delivery, Event, KeyRefusal, Kind, Probing,
-    SubmitError, Target, Ticket,
+    Class, Client, ClientConfig, ClientCounters, ClientOutput, Completion, Delivery, Event, KeyRefusal, NewestEntry,
+    Outcome, Probing, SubmitError, Target, Ticket,
 };
 use r2p2::{Address, Instant};
 
+use super::call_error::CallError;
 use super::directory::{Directory, Receivers};
 use super::last_error::{LastError, Observations};
 use super::search::{Search, SearchCounters};
 use crate::admin::Query;
-use crate::id::{GroupId, NodeId};
+use crate::id::{ClusterId, GroupId, NodeId};
+use crate::position::Position;
 
 /// A client endpoint that follows the members of its group. Use it like [`r2p2::client::Client`].
 #[derive(Debug)]
@@ -107,8 +109,8 @@ impl Endpoint {
     ///
     /// # Errors
     /// See [`Client::submit`].
-    pub fn submit(&mut self, now: Instant, kind: Kind, body: Bytes) -> Result<Ticket, SubmitError> {
-        self.core.submit(now, kind, body)
+    pub fn submit(&mut self, now: Instant, class: Class, body: Bytes) -> Result<Ticket, SubmitError> {
+        self.core.submit(now, class, body)
     }
 
     /// Accepts an operation whose timeout counts from the earlier time `since`. See
@@ -120,10 +122,10 @@ impl Endpoint {
         &mut self,
         now: Instant,
         since: Instant,
-        kind: Kind,
+        class: Class,
         body: Bytes,
     ) -> Result<Ticket, SubmitError> {
-        self.core.submit_since(now, since, kind, body)
+        self.core.submit_since(now, since, class, body)
     }
 
     /// Sends an admin request, such as a status request, to the node at `node` alone. See
@@ -205,6 +207,24 @@ impl Endpoint {
     /// [`Event::ContactLost`].
     pub fn last_error(&self, now: Instant) -> LastError {
         self.core.key_refusal().map_or_else(|| self.seen.last_error(now), LastError::Key)
+    }
+
+    /// Converts the outcome of one of this client's operations to the result that applications get.
+    ///
+    /// # Errors
+    /// The operation has ended without a reply.
+    #[inline]
+    pub fn result(&self, now: Instant, outcome: Outcome) -> Result<Bytes, CallError> {
+        match outcome {
+            Outcome::Ok(reply) => Ok(reply),
+            failure => CallError::check(failure, self.core.config().timeout, self.last_error(now)),
+        }
+    }
+
+    /// Returns the position in the log of this client's latest reply.
+    pub fn position(&self) -> Position {
+        let NewestEntry { cluster, index } = self.core.newest_entry();
+        Position::new(ClusterId(cluster), index)
     }
 
     /// Ends all operations and the session, because the nodes refuse the client's key. See

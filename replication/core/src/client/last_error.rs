@@ -12,7 +12,7 @@ use crate::id::GroupId;
 const RECENT: Duration = Duration::from_secs(3);
 
 /// Reason why a client gets no replies. The message says what the client has seen, and what to do.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum LastError {
     /// The nodes refuse the client's key.

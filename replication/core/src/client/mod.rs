@@ -1,5 +1,6 @@
 //! The client of a group, without I/O: an [`Endpoint`] that follows the group's members.
 
+mod call_error;
 mod directory;
 mod endpoint;
 mod key_change;
@@ -8,12 +9,14 @@ mod search;
 #[cfg(test)]
 mod tests;
 
+pub use crate::reasons::{CallErrorKind, Executed};
+pub use call_error::CallError;
 pub use directory::Receivers;
 pub use endpoint::{Contacts, Endpoint, EndpointOutput, Recipient};
 pub use key_change::KeyChange;
 pub use last_error::LastError;
 pub use r2p2::client::{
-    ClientCounters, Completion, Event, KeyRefusal, Kind, NotExecuted, Outcome, SubmitError, Ticket,
+    Class, ClientCounters, Completion, Event, KeyRefusal, NotExecuted, Outcome, SubmitError, Ticket,
 };
 pub use search::SearchCounters;
 

@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use r2p2::client::{ClientConfig, Completion, Kind, Outcome};
+use r2p2::client::{Class, ClientConfig, Completion, Outcome};
 use r2p2::server::write_response;
 use r2p2::wire::{Extensions, Header, Packet, Session};
 use r2p2::{Address, Instant};
@@ -270,7 +270,7 @@ fn a_client_accepts_another_cluster_only_when_its_own_is_silent() {
 fn a_client_with_a_short_timeout_leaves_a_cluster_that_stays_without_a_leader() {
     let own = ClusterId(1 << 32 | 1);
     let other = ClusterId(2 << 32 | 2);
-    let config = ClientConfig { needs_cluster: true, give_up: 1000 * MS, ..ClientConfig::default() };
+    let config = ClientConfig { needs_cluster: true, timeout: 1000 * MS, ..ClientConfig::default() };
     let mut world = World::with(config, &[1, 2], 1);
     world.submit();
     world.cluster = (own, Some(NodeId(1)));
@@ -377,7 +377,7 @@ impl World {
 
     fn submit(&mut self) {
         self.endpoint
-            .submit(self.now, Kind::Write, Bytes::from_static(b"x"))
+            .submit(self.now, Class::Write, Bytes::from_static(b"x"))
             .expect("the client accepts the operation");
         self.drain();
     }

@@ -26,6 +26,7 @@ use super::{
     Class, ClientId, Context, Descriptor, Machine, Partitions, QueryContext, Reply, Service, SessionEnd, SnapshotView,
     StateMachine, Versions,
 };
+use crate::reasons::{LOST_IN_UPGRADE, MISCLASSIFIED};
 use crate::service::table::{self, Entered, Summary, scope};
 
 /// The state machine of a [`Service`]: decodes requests and encodes replies.
@@ -138,7 +139,7 @@ impl<S: Service> Typed<S> {
         let (old, new) = (versions.own().schemas().expect("the previous service is typed"), Schemas::of::<S>()?);
         let is_extended = |old, new| compare(old, new, Rules::Message).is_ok_and(|mapping| mapping.removed().is_none());
         if !is_extended(old.request(), new.request()) || !is_extended(old.reply(), new.reply()) {
-            self.1.drop_replies("executed before an upgrade that has changed requests or replies; the reply is lost");
+            self.1.drop_replies(LOST_IN_UPGRADE);
         }
         Ok(())
     }
@@ -219,17 +220,17 @@ impl<S: Service> StateMachine for Typed<S> {
         }
     }
 
-    fn repeat_reply(&self, context: &QueryContext, request: &[u8], reply: &mut Reply) -> bool {
+    fn repeat_reply(&self, request: &[u8], context: &QueryContext, reply: &mut Reply) -> bool {
         if let InForce::Previous(previous) = &self.2 {
-            return previous.repeat_reply(context, request, reply);
+            return previous.repeat_reply(request, context, reply);
         }
         let Some((_, Some(key))) = self.known(request) else { return false };
         self.1.repeat(context, key, request, reply)
     }
 
-    fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
+    fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
         if let InForce::Previous(previous) = &mut self.2 {
-            return previous.apply(context, request, reply);
+            return previous.apply(request, context, reply);
         }
         let Some((value, key)) = self.known(request) else { return refuse_unknown(context, reply) };
         if let Some(key) = key {
@@ -245,9 +246,9 @@ impl<S: Service> StateMachine for Typed<S> {
         }
     }
 
-    fn query(&self, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
+    fn query(&self, request: &Bytes, context: &QueryContext, reply: &mut Reply) {
         if let InForce::Previous(previous) = &self.2 {
-            return previous.query(context, request, reply);
+            return previous.query(request, context, reply);
         }
         match self.known(request) {
             Some((request, _)) => read(&self.0, request, context, reply),
@@ -418,10 +419,7 @@ pub(super) fn refuse_unknown(context: &QueryContext, reply: &mut Reply) {
 pub(super) fn read<S: Service>(service: &S, request: S::Request, context: &QueryContext, reply: &mut Reply) {
     match S::classify(&request) {
         Class::Read => encode_into(&service.query(request, context), reply),
-        Class::Write => reply.fail_as_write(
-            "the leader's program takes this request for a read, and the program of this node for a write, so this \
-             node has not executed it. All versions of a service must classify a request alike",
-        ),
+        Class::Write => reply.fail_as_write(MISCLASSIFIED),
     }
 }
 
@@ -447,7 +445,8 @@ mod tests {
     use serde::{Deserialize, Serialize};
 
     use super::*;
-    use crate::service::{Effects, IntoStateMachine, KEY_REUSED, NESTING_MAX, with_key};
+    use crate::reasons::KEY_REUSED;
+    use crate::service::{Effects, IntoStateMachine, NESTING_MAX, with_key};
 
     #[derive(Default, Serialize, Deserialize)]
     struct Stock(BTreeMap<String, u32>);
@@ -483,7 +482,7 @@ mod tests {
     fn apply(stock: &mut Typed<Stock>, request: &[u8]) -> Reply {
         let (mut effects, mut reply) = (Effects::default(), Reply::new(100));
         let request = Bytes::copy_from_slice(request);
-        stock.apply(&mut Context::new(QueryContext::at(1), &mut effects), &request, &mut reply);
+        stock.apply(&request, &mut Context::new(QueryContext::at(1), &mut effects), &mut reply);
         reply
     }
 
@@ -498,7 +497,7 @@ mod tests {
         let mut copy = Typed::<Stock>::default();
         copy.restore(&stock.snapshot()).unwrap();
         let mut reply = Reply::new(100);
-        copy.query(&QueryContext::at(2), &encode(&Request::Count("bolt".into())), &mut reply);
+        copy.query(&encode(&Request::Count("bolt".into())), &QueryContext::at(2), &mut reply);
         assert_eq!(decode(reply.as_bytes()), Ok(600u32));
     }
 
@@ -516,7 +515,7 @@ mod tests {
         let another = with_key(&encode(&Request::Add("bolt".into(), 300)), "order 8");
         assert_eq!(decode(apply(&mut restarted, &another).as_bytes()), Ok(600u32));
         let reused = apply(&mut restarted, &with_key(&encode(&Request::Add("nut".into(), 1)), "order 8"));
-        assert!(reused.failed() && reused.as_bytes() == KEY_REUSED.as_bytes());
+        assert!(reused.refused() && reused.as_bytes() == KEY_REUSED.as_bytes());
         assert!(restarted.0.0.len() == 1);
     }
 
@@ -567,7 +566,7 @@ mod tests {
             let (mut nest, mut effects, mut reply) = (Typed::<Nest>::default(), Effects::default(), Reply::new(1000));
             let request = Bytes::from([vec![1; levels - 1], vec![0]].concat());
             assert_eq!(Typed::<Nest>::classify(&request), Class::Write);
-            nest.apply(&mut Context::new(QueryContext::at(1), &mut effects), &request, &mut reply);
+            nest.apply(&request, &mut Context::new(QueryContext::at(1), &mut effects), &mut reply);
             assert_eq!((reply.refused(), reply.failed()), (is_refused, is_too_deep), "{levels}");
             assert_eq!(reply.as_bytes().starts_with(b"executed"), is_too_deep);
             assert_eq!(effects.messages.iter().any(|(_, event)| event.is_empty()), is_too_deep);
@@ -578,7 +577,7 @@ mod tests {
     #[test]
     fn a_write_never_reaches_query() {
         let (add, mut reply) = (encode(&Request::Add("bolt".into(), 1)), Reply::new(1000));
-        Typed::<Stock>::default().query(&QueryContext::at(1), &add, &mut reply);
+        Typed::<Stock>::default().query(&add, &QueryContext::at(1), &mut reply);
         assert!(reply.failed() && !reply.refused(), "another copy may be ordered as a write");
     }
 

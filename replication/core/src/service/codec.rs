@@ -8,6 +8,7 @@ use serde::de::DeserializeOwned;
 
 use super::nesting::{self, NESTING_MAX, TOO_DEEP};
 use super::{KEY_OF_SESSION, Reply};
+use crate::reasons::REPLY_TOO_LARGE;
 
 /// Longest idempotency key in bytes.
 pub const KEY_LEN_MAX: usize = 255;
@@ -24,6 +25,16 @@ impl<T: Serialize + DeserializeOwned + 'static> Message for T {}
 /// If the type's own `Serialize` implementation returns an error. Derived implementations never do.
 pub fn encode<T: Serialize>(value: &T) -> Bytes {
     postcard::to_allocvec(value).expect(SERIALIZES).into()
+}
+
+/// Returns the size in bytes of the encoding of a value, without allocating.
+///
+/// A service compares it with [`reply_max`](super::QueryContext::reply_max) to fill a reply.
+///
+/// # Panics
+/// Like [`encode`].
+pub fn encoded_len<T: Serialize + ?Sized>(value: &T) -> usize {
+    postcard::experimental::serialized_size(value).expect(SERIALIZES)
 }
 
 const SERIALIZES: &str = "the Serialize implementation of this type returned an error";
@@ -58,7 +69,7 @@ pub(super) fn encode_into<T: Serialize>(value: &T, reply: &mut Reply) {
     match postcard::to_slice(value, &mut [0; NESTING_MAX]) {
         Ok(short) => reply.write(short),
         Err(_) if nesting::is_too_deep(value) => {
-            reply.fail(&format!("executed, but the reply is nested deeper than {NESTING_MAX} levels"))
+            reply.fail(&format!("{REPLY_TOO_LARGE}is nested deeper than {NESTING_MAX} levels"))
         }
         Err(_) => reply.write(&encode(value)),
     }

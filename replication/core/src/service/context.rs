@@ -90,11 +90,12 @@ pub struct QueryContext {
     pub(crate) token_offset: u64,
     pub(crate) partition: PartitionScope,
     pub(crate) quota: u64,
+    pub(crate) reply_max: u32,
 }
 
 impl QueryContext {
     /// Creates the context of a request at this index of the log, for tests of a service. The time
-    /// and the seed are 0, the version is 1, and no client has sent the request.
+    /// and the seed are 0, the version is 1, a reply may have 64 KiB, and no client has sent the request.
     pub const fn at(index: u64) -> Self {
         Self {
             index,
@@ -107,6 +108,7 @@ impl QueryContext {
             token_offset: 0,
             partition: PartitionScope::NONE,
             quota: u64::MAX,
+            reply_max: 64 << 10,
         }
     }
 
@@ -166,6 +168,36 @@ impl QueryContext {
     #[must_use]
     pub const fn with_seed(self, seed: u64) -> Self {
         Self { seed: Seed::Fixed(seed), ..self }
+    }
+
+    /// Returns this context with another value for [`reply_max`](Self::reply_max), up to `u32::MAX`.
+    #[must_use]
+    pub fn with_reply_max(self, bytes: usize) -> Self {
+        Self { reply_max: bytes.try_into().unwrap_or(u32::MAX), ..self }
+    }
+
+    /// Maximum size in bytes of an encoded reply or event: the cluster's `limits.reply_max`.
+    ///
+    /// The limit is a setting in the log, so it is the same on every replica, and a write may depend on
+    /// it. Use it with [`encoded_len`](super::encoded_len) to end a page of results in time:
+    ///
+    /// ```
+    /// # use hovercraft_core as hovercraft;
+    /// # let context = hovercraft::QueryContext::at(1).with_reply_max(100);
+    /// # let names = ["a name with 20 bytes"; 10];
+    /// use hovercraft::service::encoded_len;
+    ///
+    /// // Leave 16 bytes for the length of the list and the variant of the reply.
+    /// let mut len = 16;
+    /// let fits = |name: &&str| {
+    ///     len += encoded_len(name);
+    ///     len <= context.reply_max()
+    /// };
+    /// let page: Vec<&str> = names.into_iter().take_while(fits).collect();
+    /// # assert_eq!(page.len(), 4);
+    /// ```
+    pub const fn reply_max(&self) -> usize {
+        self.reply_max as usize
     }
 
     /// Position of the operation in the order of execution. Each write has its own index, and later
@@ -365,6 +397,12 @@ impl<'a, E> Context<'a, E> {
             | u128::from(self.seed() >> 28)
     }
 
+    /// Lowers [`reply_max`](QueryContext::reply_max), for a wrapper that needs a part of the reply itself.
+    #[doc(hidden)]
+    pub fn set_reply_max(&mut self, bytes: usize) {
+        self.at = self.at.with_reply_max(bytes);
+    }
+
     pub(super) const fn tokens_mut(&mut self) -> &mut PartitionTokens {
         &mut self.effects.tokens
     }
@@ -501,7 +539,7 @@ impl<E> Deref for Context<'_, E> {
 }
 
 /// Reason why the session of a client has ended.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 #[non_exhaustive]
 pub enum SessionEnd {
     /// The client has ended it.

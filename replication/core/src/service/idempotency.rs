@@ -18,8 +18,9 @@ use r2p2::wire::ClientKey;
 use r2p2::{Digest, DigestKey, Instant, digest};
 use serde::{Deserialize, Serialize, Serializer};
 
-use super::codec::encode;
+use super::codec::{KEY_LEN_MAX, encode};
 use super::{QueryContext, Reply};
+use crate::reasons::{KEY_REUSED, REPLY_TOO_LARGE};
 
 /// Time for which the cluster remembers an idempotency key, measured by the timestamps of log
 /// entries.
@@ -34,22 +35,33 @@ pub const KEYS_MAX: usize = 65_536;
 /// idempotency keys.
 pub const KEY_BYTES_MAX: usize = 16 << 20;
 
-/// Error message for a write whose idempotency key was used with another request before, or is tied
-/// to another session.
-pub const KEY_REUSED: &str = "this idempotency key belongs to another request or session";
-
 /// Prefix that ties an idempotency key to the session that first uses it. The prefix is no part of
 /// the key.
 ///
 /// Some replies are true only for one session, such as "you hold the lock". Another session that
-/// repeats such a request must not get that reply, so it gets the error [`KEY_REUSED`].
+/// repeats such a request must not get that reply, so it is refused with [`KEY_REUSED`].
 pub const KEY_OF_SESSION: char = '\0';
 
 /// Wildcard digest: a remembered write with this digest matches every request that has its
 /// idempotency key.
 const ANY_REQUEST: u128 = 0;
 
-/// Adds an idempotency key of 1 to [`KEY_LEN_MAX`](super::KEY_LEN_MAX) bytes to an encoded request
+/// The error of [`check_key`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("an idempotency key must have 1 to {KEY_LEN_MAX} printable ASCII characters")]
+pub struct InvalidKey;
+
+/// Checks an idempotency key that a caller has chosen. Rust and HTTP clients accept the same keys, so
+/// either can retry the write of the other. No valid key starts with [`KEY_OF_SESSION`].
+///
+/// # Errors
+/// The key is empty or too long, or has a character that is not printable ASCII.
+pub fn check_key(key: &str) -> Result<(), InvalidKey> {
+    let is_printable = key.bytes().all(|byte| matches!(byte, b' '..=b'~'));
+    if is_printable && (1..=KEY_LEN_MAX).contains(&key.len()) { Ok(()) } else { Err(InvalidKey) }
+}
+
+/// Adds an idempotency key of 1 to [`KEY_LEN_MAX`] bytes to an encoded request
 /// of a [`Service`](super::Service).
 ///
 /// The result is the encoding of a pair: the request is followed by the key. A read ignores its
@@ -115,14 +127,14 @@ impl IdempotencyTable {
     }
 
     /// If a write with the idempotency key `key` was executed before, writes its stored reply, or
-    /// an error if the requests differ. Returns false if the key is unknown, so that the write must
+    /// a refusal if the requests differ. Returns false if the key is unknown, so that the write must
     /// be executed.
     pub(super) fn repeat(&self, at: &QueryContext, key: &str, request: &[u8], reply: &mut Reply) -> bool {
         let (key, request) = identify(at, key, request);
         let Some(number) = self.owners.get(&owner(at)).and_then(|share| share.by_key.get(key)) else { return false };
         let executed = &self.executed[number];
         if ![request, ANY_REQUEST].contains(&executed.request) {
-            reply.fail(KEY_REUSED);
+            reply.refuse(KEY_REUSED);
         } else if executed.failed {
             reply.fail(&String::from_utf8_lossy(&executed.reply));
         } else {
@@ -134,7 +146,7 @@ impl IdempotencyTable {
     /// Remembers the reply to a write that was executed just now.
     pub(super) fn record(&mut self, at: &QueryContext, key: &str, request: &[u8], reply: &Reply) {
         let (failed, reply) = if reply.overflowed() {
-            (true, b"executed, but the reply was too long".to_vec())
+            (true, format!("{REPLY_TOO_LARGE}was too long").into_bytes())
         } else {
             (reply.failed(), reply.as_bytes().to_vec())
         };

@@ -3,9 +3,9 @@
 use crate::service::BoxError;
 use bytes::Bytes;
 
-use super::ClientHello;
 use super::codec::{decode_message, encode};
 use super::typed::Service;
+use super::{Class, ClientHello};
 
 /// The requests, replies and events that clients exchange with a service.
 ///
@@ -30,6 +30,13 @@ pub trait Interface: 'static {
     fn client_hello() -> Result<ClientHello, String> {
         Ok(ClientHello::default())
     }
+
+    /// Returns whether the service executes a request as a read or as a write.
+    ///
+    /// A client uses this only to route the request: while the cluster is busy, a read goes to a single
+    /// node. The service's own `classify` decides how it is executed. [`Class::Write`] is always
+    /// correct, whereas a write that is sent as a read may take one retransmission longer.
+    fn classify(request: &Self::Request) -> Class;
 
     /// Encodes a request.
     fn encode_request(request: &Self::Request) -> Bytes;
@@ -56,6 +63,10 @@ impl<S: Service> Interface for S {
         ClientHello::of::<S>()
     }
 
+    fn classify(request: &S::Request) -> Class {
+        <S as Service>::classify(request)
+    }
+
     fn encode_request(request: &S::Request) -> Bytes {
         encode(request)
     }
@@ -73,6 +84,12 @@ impl Interface for Bytes {
     type Request = [u8];
     type Reply = Self;
     type Event = Self;
+
+    /// Returns [`Class::Write`], because only the service understands the bytes. Clients of raw bytes
+    /// have methods that take the class.
+    fn classify(_: &[u8]) -> Class {
+        Class::Write
+    }
 
     fn encode_request(request: &[u8]) -> Self {
         Self::copy_from_slice(request)

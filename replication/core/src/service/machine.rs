@@ -47,13 +47,13 @@ pub trait Machine: Any + Send {
     /// Returns [`StateMachine::allow_over_quota`], with the arguments of the [classifier](Self::classifier).
     fn quota_filter(&self) -> fn(u32, &[u8]) -> bool;
     /// Answers a duplicate by its idempotency key; see [`StateMachine::repeat_reply`].
-    fn repeat_reply(&self, context: &QueryContext, request: &[u8], reply: &mut Reply) -> bool;
+    fn repeat_reply(&self, request: &[u8], context: &QueryContext, reply: &mut Reply) -> bool;
     /// Executes a write; see [`StateMachine::apply`].
-    fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply);
+    fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply);
     /// Executes a read; see [`StateMachine::query`].
-    fn query(&self, context: &QueryContext, request: &Bytes, reply: &mut Reply);
+    fn query(&self, request: &Bytes, context: &QueryContext, reply: &mut Reply);
     /// Begins a request that completes later; see [`StateMachine::begin`].
-    fn begin(&mut self, context: &QueryContext, class: Class, request: &Bytes) -> bool;
+    fn begin(&mut self, request: &Bytes, context: &QueryContext, class: Class) -> bool;
     /// Names the keys that a request is going to read; see [`StateMachine::prefetch`].
     fn prefetch(&self, request: &Bytes);
     /// Handles a timer that is due; see [`StateMachine::timer`].
@@ -143,20 +143,20 @@ impl<M: StateMachine> Machine for Adapter<M> {
         M::allow_over_quota_in
     }
 
-    fn repeat_reply(&self, context: &QueryContext, request: &[u8], reply: &mut Reply) -> bool {
-        self.0.repeat_reply(context, request, reply)
+    fn repeat_reply(&self, request: &[u8], context: &QueryContext, reply: &mut Reply) -> bool {
+        self.0.repeat_reply(request, context, reply)
     }
 
-    fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
-        self.0.apply(context, request, reply);
+    fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
+        self.0.apply(request, context, reply);
     }
 
-    fn query(&self, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
-        self.0.query(context, request, reply);
+    fn query(&self, request: &Bytes, context: &QueryContext, reply: &mut Reply) {
+        self.0.query(request, context, reply);
     }
 
-    fn begin(&mut self, context: &QueryContext, class: Class, request: &Bytes) -> bool {
-        self.0.begin(context, class, request)
+    fn begin(&mut self, request: &Bytes, context: &QueryContext, class: Class) -> bool {
+        self.0.begin(request, context, class)
     }
 
     fn prefetch(&self, request: &Bytes) {

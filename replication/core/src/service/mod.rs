@@ -36,14 +36,15 @@ use std::io::Read;
 use bytes::Bytes;
 
 pub use crate::snapshot::SnapshotView;
+pub use r2p2::client::Class;
 use table::Summary;
 
 pub use adapter::Typed;
-pub use codec::{DecodeError, KEY_LEN_MAX, Message, decode, decode_message, encode};
+pub use codec::{DecodeError, KEY_LEN_MAX, Message, decode, decode_message, encode, encoded_len};
 pub(crate) use codec::{encode_behind, type_name, without_paths};
 pub(crate) use context::{Caller, PartitionScope, Seed};
 pub use context::{ClientId, Context, Effects, QueryContext, SessionEnd};
-pub use idempotency::{KEY_BYTES_MAX, KEY_EXPIRY, KEY_OF_SESSION, KEY_REUSED, KEYS_MAX, with_key};
+pub use idempotency::{InvalidKey, KEY_BYTES_MAX, KEY_EXPIRY, KEY_OF_SESSION, KEYS_MAX, check_key, with_key};
 pub use interface::Interface;
 pub use machine::Machine;
 pub use nesting::NESTING_MAX;
@@ -59,7 +60,7 @@ pub use timeline::Timeline;
 pub use timers::{MIGRATION_TIMER, TIMERS_MAX, Timers, TooManyTimers};
 pub use typed::{Bytewise, IntoStateMachine, Service, Valuewise};
 pub use version::{ClientHello, DESCRIPTOR_LEN_MAX, Descriptor, Fit, Incompatibility, Migration, Versions};
-pub use wall_clock::{AgreedClock, UnixTime};
+pub use wall_clock::{AgreedClock, UnixTime, UnixTimeError};
 
 /// Any error that a service returns to HovercRaft, which reports its text. `?` converts every error
 /// type to it, and `.into()` converts a text.
@@ -159,8 +160,8 @@ pub trait StateMachine: Send + 'static {
     /// Writes the reply that is stored under the idempotency key of `request`, and returns whether
     /// there is one. Never executes the request.
     #[doc(hidden)]
-    fn repeat_reply(&self, context: &QueryContext, request: &[u8], reply: &mut Reply) -> bool {
-        let _ = (context, request, reply);
+    fn repeat_reply(&self, request: &[u8], context: &QueryContext, reply: &mut Reply) -> bool {
+        let _ = (request, context, reply);
         false
     }
 
@@ -179,7 +180,7 @@ pub trait StateMachine: Send + 'static {
     /// The node logs the entry and the request. The panic would occur on every node, so no node
     /// executes anything after that entry. The group continues with a corrected program, or when an
     /// operator skips the entry with `hovercraft cluster skip` (protocol.md §7.9).
-    fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply);
+    fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply);
 
     /// Executes a read: writes the reply and changes nothing.
     ///
@@ -189,7 +190,7 @@ pub trait StateMachine: Send + 'static {
     ///
     /// # Panics
     /// A panic becomes an error reply with the panic's message, and the node continues.
-    fn query(&self, context: &QueryContext, request: &Bytes, reply: &mut Reply);
+    fn query(&self, request: &Bytes, context: &QueryContext, reply: &mut Reply);
 
     /// Begins a request that completes later, and returns whether it has done so. A service that
     /// talks to another process can thus send a batch before it waits for the first reply.
@@ -204,8 +205,8 @@ pub trait StateMachine: Send + 'static {
     ///
     /// # Panics
     /// A panic counts as false, so it must leave the state unchanged.
-    fn begin(&mut self, context: &QueryContext, class: Class, request: &Bytes) -> bool {
-        let _ = (context, class, request);
+    fn begin(&mut self, request: &Bytes, context: &QueryContext, class: Class) -> bool {
+        let _ = (request, context, class);
         false
     }
 
@@ -360,13 +361,4 @@ pub(crate) const LOCAL_FAILURE: &str = "the service cannot continue on this node
 /// the operator to skip the entry.
 pub fn stop_node(reason: &str) -> ! {
     std::panic::resume_unwind(Box::new(format!("{LOCAL_FAILURE}: {reason}")))
-}
-
-/// Whether a request can change the state.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Class {
-    /// The request changes nothing. One node executes it with [`StateMachine::query`].
-    Read,
-    /// The request may change the state. Every node executes it with [`StateMachine::apply`].
-    Write,
 }

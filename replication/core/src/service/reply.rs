@@ -4,7 +4,7 @@
 ///
 /// The maximum is `limits.reply_max` of the configuration (64 KiB by default). If a service writes
 /// more, the client gets an error and no part of the reply. A write has been executed nevertheless.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct Reply {
     bytes: Vec<u8>,
     limit: usize,
@@ -45,7 +45,7 @@ impl Reply {
 
     /// Replaces the reply by an error message for the client, cut to the maximum length.
     ///
-    /// The client gets it as an error of the service and not as a reply. A write counts as
+    /// The client gets a `CallError` of the kind `Service` with this reason. A write counts as
     /// executed, and every node must return the same error.
     pub fn fail(&mut self, message: &str) {
         self.replace(Kind::Error, message);
@@ -59,8 +59,8 @@ impl Reply {
 
     /// Replaces the reply by the reason why the request is not executed, cut to the maximum length.
     ///
-    /// The client learns that the request had no effect, and may submit it again. So the service
-    /// must not have changed its state, and every node must refuse with the same reason.
+    /// The client gets a `CallError` of the kind `Refused`, and may send the request again. So the
+    /// service must not have changed its state, and every node must refuse with the same reason.
     pub fn refuse(&mut self, reason: &str) {
         self.replace(Kind::Refusal, reason);
     }

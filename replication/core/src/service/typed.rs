@@ -27,10 +27,10 @@ use super::{Class, ClientId, Context, Message, Migration, Partitions, QueryConte
 ///
 /// # Limits
 /// An encoded request has at most `limits.request_max` bytes, and a reply `limits.reply_max`
-/// (64 KiB each by default). Each call should return within a few milliseconds: the node executes
-/// no other request meanwhile, unless the service is a [`ParallelService`](super::ParallelService).
-/// A state of many megabytes belongs into [tables](crate::table::Table), which may be larger than
-/// memory.
+/// (64 KiB each by default; see [`QueryContext::reply_max`]). Each call should return within a few
+/// milliseconds: the node executes no other request meanwhile, unless the service is a
+/// [`ParallelService`](super::ParallelService). A state of many megabytes belongs into
+/// [tables](crate::table::Table), which may be larger than memory.
 pub trait Service: Serialize + DeserializeOwned + Send + 'static {
     /// A request of a client.
     type Request: Message;
@@ -58,6 +58,8 @@ pub trait Service: Serialize + DeserializeOwned + Send + 'static {
     /// Decides whether a request is a read or a write, by the request alone. If in doubt, return
     /// [`Class::Write`]: every node then executes it with [`apply`](Self::apply), which is always
     /// correct, but costs more.
+    ///
+    /// Clients call this too, to route their requests.
     fn classify(request: &Self::Request) -> Class;
 
     /// Whether a write may run while the tables exceed the cluster's quota.

@@ -2,13 +2,30 @@
 
 use std::fmt;
 use std::ops::Add;
+use std::str::FromStr;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use r2p2::Instant;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
-/// A time of day: nanoseconds since 1 January 1970, 0:00 UTC, without leap seconds.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
+/// A wall-clock time: nanoseconds since 1 January 1970, 0:00 UTC, without leap seconds.
+///
+/// The range ends in the year 2554, and converting a time outside of it is an error. So this type
+/// suits timestamps and deadlines, but not dates of birth.
+///
+/// The text form is RFC 3339. Human-readable serde formats such as JSON use it too, because JavaScript
+/// would round the number. Binary formats store the number, so keys of tables sort by time.
+///
+/// ```
+/// # use hovercraft_core as hovercraft;
+/// use hovercraft::UnixTime;
+///
+/// let time: UnixTime = "2027-01-15T09:00:00+01:00".parse()?;
+/// assert_eq!(time.to_string(), "2027-01-15T08:00:00Z");
+/// assert!("1969-07-20T20:17:00Z".parse::<UnixTime>().is_err());
+/// # Ok::<(), Box<dyn std::error::Error>>(())
+/// ```
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct UnixTime(u64);
 
 impl UnixTime {
@@ -51,10 +68,93 @@ impl From<UnixTime> for SystemTime {
     }
 }
 
-impl From<SystemTime> for UnixTime {
-    /// Times before the epoch become the epoch.
-    fn from(time: SystemTime) -> Self {
-        Self::EPOCH + time.duration_since(UNIX_EPOCH).unwrap_or_default()
+/// The error of converting a text or a [`SystemTime`] to a [`UnixTime`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum UnixTimeError {
+    /// The text is not an RFC 3339 timestamp.
+    #[error("invalid time: expected an RFC 3339 timestamp such as 2027-01-15T08:00:00Z")]
+    Invalid,
+    /// The date does not exist, or is before 1970 or after 2554.
+    #[error("the time is out of range: expected a valid date from 1970 to 2554")]
+    OutOfRange,
+}
+
+impl TryFrom<SystemTime> for UnixTime {
+    type Error = UnixTimeError;
+
+    fn try_from(time: SystemTime) -> Result<Self, UnixTimeError> {
+        let since_epoch = time.duration_since(UNIX_EPOCH).map_err(|_| UnixTimeError::OutOfRange)?;
+        since_epoch.as_nanos().try_into().map(Self).map_err(|_| UnixTimeError::OutOfRange)
+    }
+}
+
+impl fmt::Display for UnixTime {
+    /// Writes RFC 3339 in UTC, with nine fractional digits unless all are 0.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        humantime::format_rfc3339((*self).into()).fmt(f)
+    }
+}
+
+impl FromStr for UnixTime {
+    type Err = UnixTimeError;
+
+    /// Parses RFC 3339, with any offset from UTC. Digits beyond nanoseconds are dropped.
+    fn from_str(text: &str) -> Result<Self, UnixTimeError> {
+        // `humantime` only parses UTC, so this applies the offset itself.
+        let (local, offset_s) = split_offset(text).ok_or(UnixTimeError::Invalid)?;
+        let local = humantime::parse_rfc3339(&format!("{}Z", local.to_ascii_uppercase()));
+        let local = local.map_err(|error| match error {
+            humantime::TimestampError::OutOfRange => UnixTimeError::OutOfRange,
+            _ => UnixTimeError::Invalid,
+        })?;
+
+        let offset = Duration::from_secs(offset_s.unsigned_abs());
+        let utc = if offset_s < 0 { local.checked_add(offset) } else { local.checked_sub(offset) };
+        utc.ok_or(UnixTimeError::OutOfRange)?.try_into()
+    }
+}
+
+/// Splits an RFC 3339 timestamp into its local time and its offset from UTC in seconds.
+fn split_offset(text: &str) -> Option<(&str, i64)> {
+    let (local, offset_s) = match text.strip_suffix(['Z', 'z']) {
+        Some(local) => (local, 0),
+        None => {
+            let (local, offset) = text.split_at_checked(text.len().checked_sub("+00:00".len())?)?;
+            let &[sign @ (b'+' | b'-'), h1 @ b'0'..=b'2', h2 @ b'0'..=b'9', b':', m1 @ b'0'..=b'5', m2 @ b'0'..=b'9'] =
+                offset.as_bytes()
+            else {
+                return None;
+            };
+            let number = |tens: u8, ones: u8| i64::from((tens - b'0') * 10 + (ones - b'0'));
+            let seconds = number(h1, h2) * 3600 + number(m1, m2) * 60;
+            (local, if sign == b'-' { -seconds } else { seconds })
+        }
+    };
+
+    // A second offset or any other character must not reach the parser, which is lenient.
+    let is_local = local.bytes().all(|byte| byte.is_ascii_digit() || b"-:.Tt".contains(&byte));
+    is_local.then_some((local, offset_s))
+}
+
+/// The form of a [`UnixTime`] in binary formats. Schemas and backups contain its name and layout.
+#[derive(Serialize, Deserialize)]
+#[serde(rename = "UnixTime")]
+struct Nanos(u64);
+
+impl Serialize for UnixTime {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        if serializer.is_human_readable() { serializer.collect_str(self) } else { Nanos(self.0).serialize(serializer) }
+    }
+}
+
+impl<'de> Deserialize<'de> for UnixTime {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        if deserializer.is_human_readable() {
+            String::deserialize(deserializer)?.parse().map_err(de::Error::custom)
+        } else {
+            Nanos::deserialize(deserializer).map(|Nanos(nanos)| Self(nanos))
+        }
     }
 }
 
@@ -105,6 +205,8 @@ impl AgreedClock {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::service::table::key_codec::encode_key;
+    use crate::service::{Schema, decode, encode};
 
     #[test]
     fn a_clock_that_is_set_back_stands_still() {
@@ -124,11 +226,48 @@ mod tests {
     #[test]
     fn times_of_the_system_are_converted() {
         let time = UnixTime::from_nanos(1_800_000_000_123_456_789);
-        assert_eq!(UnixTime::from(SystemTime::from(time)), time);
-        assert_eq!(UnixTime::from(UNIX_EPOCH - Duration::from_secs(1)), UnixTime::EPOCH);
+        assert_eq!(UnixTime::try_from(SystemTime::from(time)), Ok(time));
+        assert_eq!(UnixTime::try_from(UNIX_EPOCH - Duration::from_secs(1)), Err(UnixTimeError::OutOfRange));
         assert_eq!(
             (time.as_secs(), time.since(UnixTime::from_nanos(1_800_000_000_000_000_000)).as_nanos()),
             (1_800_000_000, 123_456_789)
         );
+    }
+
+    #[test]
+    fn the_text_form_is_rfc_3339() {
+        let time = UnixTime::from_nanos(1_709_210_096_500_000_000);
+        assert_eq!(time.to_string(), "2024-02-29T12:34:56.500000000Z");
+        for text in ["2024-02-29T12:34:56.5Z", "2024-02-29t14:04:56.500+01:30", "2024-02-28T23:34:56.5-13:00"] {
+            assert_eq!(text.parse(), Ok(time), "{text}");
+        }
+        for limit in [UnixTime::EPOCH, UnixTime::from_nanos(u64::MAX)] {
+            assert_eq!(limit.to_string().parse(), Ok(limit));
+        }
+
+        for text in ["1969-12-31T23:59:59Z", "1970-01-01T00:00:00+00:01", "2555-01-01T00:00:00Z"] {
+            assert_eq!(text.parse::<UnixTime>(), Err(UnixTimeError::OutOfRange), "{text}");
+        }
+        for text in ["", "Z", "1709210096", "2024-02-29T12:34:56", "2024-02-29T12:34:56Z+01:00", "ääääZ", "äää0"]
+        {
+            assert_eq!(text.parse::<UnixTime>(), Err(UnixTimeError::Invalid), "{text}");
+        }
+    }
+
+    /// Backups from before the text form existed must stay readable.
+    #[test]
+    fn stored_forms_are_those_of_a_derived_newtype() {
+        mod old {
+            #[derive(serde::Serialize, serde::Deserialize)]
+            pub(super) struct UnixTime(pub(super) u64);
+        }
+
+        let nanos = 1_709_210_096_500_000_000;
+        let time = UnixTime::from_nanos(nanos);
+        assert_eq!(encode(&time), encode(&old::UnixTime(nanos)));
+        assert_eq!(decode(&encode(&old::UnixTime(nanos))), Ok(time));
+        assert_eq!(encode_key(&time), encode_key(&old::UnixTime(nanos)));
+        assert_eq!(Schema::of::<UnixTime>(), Schema::of::<old::UnixTime>());
+        assert_eq!(Schema::of_text::<UnixTime>(), Schema::of_text::<String>());
     }
 }

@@ -5,54 +5,50 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_config::ClientOptions;
-use hovercraft_core::service::Interface;
+use hovercraft_core::Position;
+use hovercraft_core::service::{Interface, Service};
 use r2p2::Instant;
-use r2p2::client::{ClientCounters, Completion, Event, Kind, Outcome, SubmitError, Ticket};
+use r2p2::client::{Class, ClientCounters, Event};
 
-use super::{ConnectError, LastError, PipelinedClient};
+use super::{CallError, ConnectError, LastError, PipelinedClient};
 
-/// A client of the service `S` that runs one operation at a time. Each call returns when its
-/// operation has ended, after [`ClientOptions::give_up`] at the latest.
+/// A client of the service `S` that makes one call at a time. Each call blocks until it has ended,
+/// for [`ClientOptions::timeout`] at most.
 ///
 /// The client follows changes of leader and members by itself. If the leader fails, the client
-/// retransmits the operation until the new leader has it executed. The group executes it only once.
+/// retransmits the request until the new leader has it executed. The cluster executes it only once.
 #[derive(Debug)]
 pub struct Client<S = Bytes> {
     pipelined: PipelinedClient<S>,
 }
 
 impl<S: Interface> Client<S> {
-    /// Opens a socket and sends nothing yet. The first operation shows whether the group answers.
+    /// Opens a socket and sends nothing yet. The first call shows whether the cluster answers.
     ///
     /// # Errors
-    /// If no socket can send to the group, or if the encoding does not support a type of `S`.
+    /// If the key file cannot be used, no socket can send to the cluster, or the encoding does not
+    /// support a type of `S`.
     pub fn connect(options: &ClientOptions) -> Result<Self, ConnectError> {
         PipelinedClient::connect(options).map(|pipelined| Self { pipelined })
     }
 
-    /// Sends a request that may change the service's state, and waits for the outcome.
-    pub fn write(&mut self, request: &S::Request) -> Outcome<S::Reply> {
-        self.outcome(Kind::Write, request)
-    }
-
-    /// Sends a request that only reads, and waits for the outcome.
-    ///
-    /// The service alone decides whether a request is a read; this method only gives a hint to
-    /// gateways and routers. If direct reads are enabled and the group is busy, the request first
-    /// goes to a single node, which answers without a log entry. A request that turns out to be a
-    /// write then takes one timeout longer.
-    pub fn read(&mut self, request: &S::Request) -> Outcome<S::Reply> {
-        self.outcome(Kind::Read, request)
-    }
-
-    /// Runs an operation like [`Client::write`] and [`Client::read`], and returns the details of
-    /// its completion.
+    /// Sends a request, and waits for the reply. [`classify`](Interface::classify) decides whether it
+    /// is sent as a read or as a write.
     ///
     /// # Errors
-    /// [`SubmitError::TooLarge`] if the request exceeds the limit.
-    pub fn run(&mut self, kind: Kind, request: &S::Request) -> Result<Completion<S::Reply>, SubmitError> {
-        let ticket = self.pipelined.submit(kind, request)?;
-        Ok(self.complete(ticket))
+    /// If there is no reply. [`CallError::executed`] says whether the request was executed anyway.
+    pub fn call(&mut self, request: &S::Request) -> Result<S::Reply, CallError> {
+        let ticket = self.pipelined.submit(request)?;
+        self.pipelined.finish(ticket)
+    }
+
+    /// Returns the position in the log of this client's latest reply, or the default before the first.
+    ///
+    /// A replica that has reached it has executed every write for which this client has received a
+    /// reply or an error with [`Executed::Yes`](super::Executed::Yes). Behind a router there is no common
+    /// log, so the position stays the default.
+    pub fn position(&self) -> Position {
+        self.pipelined.position()
     }
 
     /// Waits for at most `timeout` until the service has sent a message. See
@@ -82,8 +78,8 @@ impl<S: Interface> Client<S> {
         self.pipelined.now()
     }
 
-    /// Why the client gets no replies, as far as it can see. Call this after an operation has ended
-    /// without one, or after [`Event::ContactLost`].
+    /// Why the client gets no replies, as far as it can see. Call this after
+    /// [`Event::ContactLost`]; a [`CallError`] already includes it.
     pub fn last_error(&self) -> LastError {
         self.pipelined.last_error()
     }
@@ -98,28 +94,45 @@ impl<S: Interface> Client<S> {
     pub fn epoch(&self) -> u64 {
         self.pipelined.epoch()
     }
+}
 
-    fn outcome(&mut self, kind: Kind, request: &S::Request) -> Outcome<S::Reply> {
-        match self.run(kind, request) {
-            Ok(completion) => completion.outcome,
-            Err(SubmitError::TooLarge { limit, .. }) => Outcome::TooLarge { limit },
-            // A single operation never exceeds the limit of operations in flight.
-            Err(SubmitError::Full { .. }) => unreachable!("no other operation is in flight"),
-        }
+impl<S: Service> Client<S> {
+    /// Like [`call`](Self::call), but the cluster executes a write only once for each `key`, whichever
+    /// client sends it. Every retry gets the reply of that execution.
+    ///
+    /// Use this to retry a write after [`Executed::Maybe`](super::Executed::Maybe), even from another
+    /// process or with HTTP's `Idempotency-Key` header. A read ignores its key.
+    ///
+    /// - A key has 1 to 255 printable ASCII characters. Choose one for each logical operation, such as
+    ///   an order number or a UUID.
+    /// - A retry must encode to the same bytes, so the request must not contain a `HashMap` or
+    ///   `HashSet`.
+    /// - Idempotency keys belong to the client key that has used them. Clients with another client key
+    ///   do not share them.
+    /// - The cluster remembers a key for 24 hours, and at most 65,536 keys with 16 MiB of replies.
+    ///   Beyond that, it forgets the oldest ones of the client key that has the most. A retry with a
+    ///   forgotten key is executed again.
+    /// - A repeated reply describes the first execution. If that has granted a lock to another session,
+    ///   the lock does not move to this one.
+    ///
+    /// # Errors
+    /// As for [`call`](Self::call), or if the key is invalid or was used for a different request.
+    /// [`CallError::executed`] describes only this call. After one `Maybe`, a later `No` does not rule
+    /// out that the earlier call was executed.
+    pub fn call_idempotent(&mut self, key: &str, request: &S::Request) -> Result<S::Reply, CallError> {
+        let ticket = self.pipelined.submit_idempotent(key, request)?;
+        self.pipelined.finish(ticket)
     }
+}
 
-    fn complete(&mut self, ticket: Ticket) -> Completion<S::Reply> {
-        loop {
-            // The core ends every operation by itself, so the timeout of a single wait does not
-            // matter.
-            let completed = self.pipelined.wait(Duration::from_secs(60)).unwrap_or_else(|error| {
-                tracing::warn!(%error, "the client's socket has failed");
-                self.pipelined.give_up(ticket)
-            });
-            // Operations that were given up earlier may complete here too.
-            if let Some(completion) = completed.into_iter().find(|completion| completion.ticket == ticket) {
-                return completion;
-            }
-        }
+impl Client<Bytes> {
+    /// Like [`call`](Self::call), which sends raw bytes as a write, but with an explicit class. See
+    /// [`Interface::classify`] for its effect.
+    ///
+    /// # Errors
+    /// As for [`call`](Self::call).
+    pub fn call_as(&mut self, class: Class, request: &[u8]) -> Result<Bytes, CallError> {
+        let ticket = self.pipelined.submit_as(class, request)?;
+        self.pipelined.finish(ticket)
     }
 }

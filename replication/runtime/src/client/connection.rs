@@ -9,9 +9,10 @@ use bytes::Bytes;
 use hovercraft_admin::BoxFuture;
 use hovercraft_admin::operator::Transport;
 use hovercraft_config::ClientOptions;
-use hovercraft_core::client::{Endpoint, EndpointOutput, LastError, Recipient};
+use hovercraft_core::client::{CallError, CallErrorKind, Endpoint, EndpointOutput, LastError, Recipient};
+use hovercraft_core::service::Interface;
 use hovercraft_platform::entropy;
-use r2p2::client::{Completion, Event, Kind, SubmitError, Ticket};
+use r2p2::client::{Class, Completion, Event, NotExecuted, Outcome, SubmitError, Ticket};
 use r2p2::{Address, Instant};
 use r2p2_seal::PacketProtector;
 use r2p2_udp::datapath::{Datapath, ReceiveBatch, SocketCounters, SocketId, TransmitBatch, Wake};
@@ -63,6 +64,11 @@ impl Connection {
         Ok(Self { key, ..Self::with_protector(options, protector)? })
     }
 
+    /// Opens a socket for a client of `S`, and sends nothing yet.
+    pub fn open_for<S: Interface>(options: &ClientOptions) -> Result<Self, ConnectError> {
+        Self::open(&options.with_interface::<S>().map_err(ConnectError::unsupported_type)?)
+    }
+
     /// Opens the client's socket, and sends nothing yet. Packets are encrypted and authenticated by
     /// `protector`, instead of with the client key in `options`.
     pub fn with_protector(options: &ClientOptions, protector: Option<PacketProtector>) -> Result<Self, ConnectError> {
@@ -92,19 +98,19 @@ impl Connection {
     }
 
     /// Queues an operation. Exactly one completion will have the returned ticket.
-    pub fn submit(&mut self, kind: Kind, body: Bytes) -> Result<Ticket, SubmitError> {
-        self.submit_after(Duration::ZERO, kind, body)
+    pub fn submit(&mut self, class: Class, body: Bytes) -> Result<Ticket, SubmitError> {
+        self.submit_after(Duration::ZERO, class, body)
     }
 
     /// Queues an operation whose caller has already `waited` for a free slot. That time counts
     /// towards the operation's timeout, see [`Endpoint::submit_since`].
-    pub fn submit_after(&mut self, waited: Duration, kind: Kind, body: Bytes) -> Result<Ticket, SubmitError> {
+    pub fn submit_after(&mut self, waited: Duration, class: Class, body: Bytes) -> Result<Ticket, SubmitError> {
         let now = self.clock.now();
         self.follow_key(now);
-        let ticket = self.core.submit_since(now, now - waited, kind, body)?;
+        let ticket = self.core.submit_since(now, now - waited, class, body)?;
         self.expects_nothing = self.core.outstanding() == 1;
         if let Some(tracer) = &mut self.tracer {
-            tracer.submitted(ticket, kind);
+            tracer.submitted(ticket, class);
         }
         Ok(ticket)
     }
@@ -129,6 +135,36 @@ impl Connection {
         // Sending may fail, which does not matter any more.
         _ = self.flush();
         std::mem::take(&mut self.completed)
+    }
+
+    /// Converts the outcome of an operation to the result that applications get.
+    ///
+    /// # Errors
+    /// The operation has ended without a reply.
+    #[inline]
+    pub fn result(&self, outcome: Outcome) -> Result<Bytes, CallError> {
+        match outcome {
+            // A success does not need the time.
+            Outcome::Ok(reply) => Ok(reply),
+            failure => self.core.result(self.clock.now(), failure),
+        }
+    }
+
+    /// Like [`result`](Self::result), for an operation that was given up because of `reason`. Its
+    /// outcome alone would look like a timeout.
+    ///
+    /// # Errors
+    /// The operation has ended without a reply.
+    #[cold]
+    pub fn result_of_cancelled(&self, outcome: Outcome, reason: &str) -> Result<Bytes, CallError> {
+        let is_cancelled = matches!(outcome, Outcome::Unknown | Outcome::NotExecuted(NotExecuted::NeverSent));
+        self.result(outcome).map_err(|error| {
+            if is_cancelled {
+                CallError::new(CallErrorKind::Cancelled, error.executed(), reason.to_owned())
+            } else {
+                error
+            }
+        })
     }
 
     /// Waits for at most `timeout` until an operation is complete, and returns all complete

@@ -9,58 +9,53 @@
 //!
 //! ```no_run
 //! use hovercraft_config::ClusterConfig;
-//! use hovercraft_runtime::client::{Client, Outcome};
+//! use hovercraft_runtime::client::Client;
 //!
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! // `Client<Counter>` would exchange the values of a service `Counter`.
 //! let mut client = Client::<bytes::Bytes>::connect(&ClusterConfig::default().client_options())?;
-//! match client.write(b"increment") {
-//!     Outcome::Ok(reply) => println!("{reply:?}"),
-//!     // The request may have been executed. Read the state to find out.
-//!     Outcome::Unknown => println!("no answer in time"),
-//!     other => println!("{other:?}"),
-//! }
+//! println!("{:?}", client.call(b"increment")?);
 //! # Ok(()) }
 //! ```
 
 mod blocking;
 mod connection;
+mod error;
 mod key;
 mod network_changes;
 mod pipelined;
 
-use hovercraft_config::keys::KeyError;
-use hovercraft_core::service::Interface;
-use hovercraft_multicast::fan_out::SenderError;
-use r2p2_udp::SetupError;
+use bytes::Bytes;
+use hovercraft_core::service::{Interface, Service, check_key, encode, with_key};
 
 pub use blocking::Client;
 pub use connection::Connection;
+pub use error::{ConnectError, ConnectErrorKind};
 pub use hovercraft_admin::operator::{Accepted, BackupError, Copied, OperatorError, TransferError};
-pub use hovercraft_core::client::LastError;
-pub use pipelined::PipelinedClient;
-pub use r2p2::client::{
-    ActsFor, ClientCounters, Completion, Event, KeyRefusal, Kind, NotExecuted, Outcome, SubmitError, Ticket,
-};
+pub use hovercraft_core::client::{CallError, CallErrorKind, Executed, LastError};
+pub use pipelined::{Completion, PipelinedClient};
+pub use r2p2::client::{ActsFor, Class, ClientCounters, Event, KeyRefusal, Ticket};
 
-/// Decodes the reply of a completion.
-fn complete<S: Interface>(completion: Completion) -> Completion<S::Reply> {
-    let Completion { ticket, outcome, entry_index, from, attempts, submitted } = completion;
-    Completion { ticket, outcome: decode_reply::<S>(outcome), entry_index, from, attempts, submitted }
+/// Encodes a request of `S` with an idempotency key.
+///
+/// # Errors
+/// The key is invalid.
+pub fn encode_idempotent<S: Service>(key: &str, request: &S::Request) -> Result<Bytes, CallError> {
+    check_key(key)?;
+    Ok(with_key(&encode(request), key))
 }
 
-/// Decodes the reply in `outcome`. If decoding fails, the result is a `ServiceError` whose message
-/// says that the operation was executed nevertheless.
-pub fn decode_reply<S: Interface>(outcome: Outcome) -> Outcome<S::Reply> {
-    outcome.and_then(|reply| match S::decode_reply(reply) {
-        Ok(reply) => Outcome::Ok(reply),
-        Err(error) => {
-            let message = format!(
-                "executed, but this program cannot read the reply: {error}; check that client and nodes have the same \
-                 service in the same version"
-            );
-            Outcome::ServiceError(message.into())
-        }
+/// Decodes the reply to a request that was executed.
+///
+/// # Errors
+/// The bytes are not a reply of `S`.
+pub fn decode_reply<S: Interface>(reply: Bytes) -> Result<S::Reply, CallError> {
+    S::decode_reply(reply).map_err(|error| {
+        let reason = format!(
+            "this client cannot decode the reply: {error}; check that the client and the nodes have the same version \
+             of the service"
+        );
+        CallError::new(CallErrorKind::InvalidReply, Executed::Yes, reason)
     })
 }
 
@@ -68,27 +63,4 @@ pub fn decode_reply<S: Interface>(outcome: Outcome) -> Outcome<S::Reply> {
 /// [`Event::Unreadable`].
 pub fn decode_event<S: Interface>(event: Event) -> Event<S::Event> {
     event.decoded(|body| S::decode_event(body).map_err(|error| error.to_string()))
-}
-
-/// Reason why a client cannot be created.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum ConnectError {
-    /// The encoding does not support a type of the service. The text names the type and the reason.
-    #[error("{0}")]
-    Types(String),
-    /// The key file cannot be used.
-    #[error(transparent)]
-    #[doc(hidden)]
-    Key(#[from] KeyError),
-    /// No socket can send to the group.
-    #[error(transparent)]
-    #[doc(hidden)]
-    Sender(#[from] SenderError),
-    /// The socket cannot be configured.
-    #[error(transparent)]
-    Setup(#[from] SetupError),
-    /// The tokio runtime cannot wait for the socket.
-    #[error("the tokio runtime cannot wait for the client's socket: {0}")]
-    Runtime(#[source] std::io::Error),
 }

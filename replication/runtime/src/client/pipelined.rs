@@ -1,21 +1,39 @@
 //! A client with many operations in flight on one socket.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::marker::PhantomData;
 use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_config::ClientOptions;
-use hovercraft_core::client::LastError;
+use hovercraft_core::Position;
+use hovercraft_core::client::{CallError, LastError};
 use hovercraft_core::id::NodeId;
-use hovercraft_core::service::Interface;
-use r2p2::client::{ClientCounters, Completion, Event, Kind, SubmitError, Ticket};
+use hovercraft_core::service::{Interface, Service};
+use r2p2::client::{Class, ClientCounters, Event, Ticket};
 use r2p2::{Address, Instant};
 use r2p2_udp::Waker;
 use r2p2_udp::datapath::SocketCounters;
 
 use super::connection::Connection;
-use super::{ConnectError, complete, decode_event};
+use super::{ConnectError, decode_event, decode_reply, encode_idempotent};
+
+/// The end of an operation of a [`PipelinedClient`]. Every ticket gets exactly one.
+#[derive(Clone, PartialEq, Eq, Debug)]
+#[non_exhaustive]
+pub struct Completion<R = Bytes> {
+    /// The ticket that [`submit`](PipelinedClient::submit) has returned.
+    pub ticket: Ticket,
+    /// The reply, or the reason why there is none.
+    pub result: Result<R, CallError>,
+    /// The node that has answered, or `None` if none has.
+    pub from: Option<Address>,
+    /// How often the request was sent. Copies sent to several nodes at the same time count once.
+    pub attempts: u32,
+    /// When the operation was submitted, on the clock of [`PipelinedClient::now`].
+    pub submitted: Instant,
+}
 
 /// A client of the service `S` with many operations in flight.
 ///
@@ -27,18 +45,18 @@ use super::{ConnectError, complete, decode_event};
 ///
 /// ```no_run
 /// # mod hovercraft { pub use {hovercraft_config as config, hovercraft_runtime::client}; }
-/// use hovercraft::client::{Kind, PipelinedClient};
+/// use hovercraft::client::PipelinedClient;
 /// use hovercraft::config::ClusterConfig;
 /// use std::time::Duration;
 ///
 /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
 /// let mut client = PipelinedClient::<bytes::Bytes>::connect(&ClusterConfig::default().client_options())?;
 /// for _ in 0..100 {
-///     client.submit(Kind::Write, b"increment")?;
+///     client.submit(b"increment")?;
 /// }
 /// while client.outstanding() > 0 {
 ///     for completion in client.wait(Duration::from_secs(1))? {
-///         println!("{:?}: {:?}", completion.ticket, completion.outcome);
+///         println!("{:?}: {:?}", completion.ticket, completion.result?);
 ///     }
 /// }
 /// # Ok(()) }
@@ -46,39 +64,87 @@ use super::{ConnectError, complete, decode_event};
 #[derive(Debug)]
 pub struct PipelinedClient<S = Bytes> {
     connection: Connection,
+    /// The cancelled operations whose completions have not been returned yet.
+    cancelled: BTreeSet<Ticket>,
     interface: PhantomData<fn() -> S>,
 }
 
 impl<S: Interface> PipelinedClient<S> {
-    /// Opens a socket and sends nothing yet. The first operation shows whether the group answers.
+    /// Opens a socket and sends nothing yet. The first operation shows whether the cluster answers.
     ///
     /// # Errors
-    /// If no socket can send to the group, or if the encoding does not support a type of `S`.
+    /// If the key file cannot be used, no socket can send to the cluster, or the encoding does not
+    /// support a type of `S`.
     pub fn connect(options: &ClientOptions) -> Result<Self, ConnectError> {
-        let options = options.with_interface::<S>().map_err(ConnectError::Types)?;
-        Ok(Self { connection: Connection::open(&options)?, interface: PhantomData })
+        Ok(Self { connection: Connection::open_for::<S>(options)?, cancelled: BTreeSet::new(), interface: PhantomData })
     }
 
     /// Queues an operation. Exactly one completion will have the returned ticket.
+    /// [`classify`](Interface::classify) decides whether it is sent as a read or as a write.
     ///
     /// # Errors
-    /// Why the operation was not accepted. The client keeps nothing of it.
-    pub fn submit(&mut self, kind: Kind, request: &S::Request) -> Result<Ticket, SubmitError> {
-        self.connection.submit(kind, S::encode_request(request))
+    /// [`QueueFull`](super::CallErrorKind::QueueFull) if too many operations are waiting, or
+    /// [`RequestTooLarge`](super::CallErrorKind::RequestTooLarge). The operation is not executed, and
+    /// gets no completion.
+    pub fn submit(&mut self, request: &S::Request) -> Result<Ticket, CallError> {
+        Ok(self.connection.submit(S::classify(request), S::encode_request(request))?)
     }
 
-    /// Cancels an operation, and returns whether it was still in flight. The operation still gets a
-    /// completion, which says whether it may have been executed.
+    /// Cancels an operation, and returns whether it was still in flight. It then completes as
+    /// [`Cancelled`](super::CallErrorKind::Cancelled), with an error that says whether it may have
+    /// been executed.
     ///
     /// The cluster may still execute it until it has processed a further request of this client,
     /// sent after all earlier operations have ended.
     pub fn cancel(&mut self, ticket: Ticket) -> bool {
-        self.connection.cancel(ticket)
+        let was_in_flight = self.connection.cancel(ticket);
+        if was_in_flight {
+            self.cancelled.insert(ticket);
+        }
+        was_in_flight
     }
 
-    /// Gives up an operation even if the socket has failed, and returns all complete operations.
-    pub(super) fn give_up(&mut self, ticket: Ticket) -> Vec<Completion<S::Reply>> {
-        self.connection.give_up([ticket]).into_iter().map(complete::<S>).collect()
+    /// Returns the position in the log of this client's latest reply, or the default before the first.
+    ///
+    /// A replica that has reached it has executed every write for which this client has received a
+    /// reply or an error with [`Executed::Yes`](super::Executed::Yes). Behind a router there is no common
+    /// log, so the position stays the default.
+    pub fn position(&self) -> Position {
+        self.connection.core().position()
+    }
+
+    /// Waits until the only operation in flight has ended.
+    pub(super) fn finish(&mut self, ticket: Ticket) -> Result<S::Reply, CallError> {
+        let outcome_in = |completed: Vec<r2p2::client::Completion>| {
+            completed.into_iter().find(|completion| completion.ticket == ticket).map(|completion| completion.outcome)
+        };
+        loop {
+            // The core ends every operation by itself, so the timeout of a single wait does not matter.
+            match self.connection.wait(Duration::from_secs(60)) {
+                Ok(completed) => {
+                    let Some(outcome) = outcome_in(completed) else { continue };
+                    return self.connection.result(outcome).and_then(decode_reply::<S>);
+                }
+                Err(error) => {
+                    let Some(outcome) = outcome_in(self.connection.give_up([ticket])) else { continue };
+                    let reason = format!("the client's socket has failed: {error}");
+                    return self.connection.result_of_cancelled(outcome, &reason).and_then(decode_reply::<S>);
+                }
+            }
+        }
+    }
+
+    /// Converts the transport's completions to those of the application.
+    fn decode(&mut self, completed: Vec<r2p2::client::Completion>) -> Vec<Completion<S::Reply>> {
+        let decode = |r2p2::client::Completion { ticket, outcome, from, attempts, submitted, .. }| {
+            let result = if !self.cancelled.is_empty() && self.cancelled.remove(&ticket) {
+                self.connection.result_of_cancelled(outcome, "the caller has cancelled it")
+            } else {
+                self.connection.result(outcome)
+            };
+            Completion { ticket, result: result.and_then(decode_reply::<S>), from, attempts, submitted }
+        };
+        completed.into_iter().map(decode).collect()
     }
 
     /// Waits for at most `timeout` until an operation is complete, and returns all complete
@@ -90,7 +156,8 @@ impl<S: Interface> PipelinedClient<S> {
     /// # Errors
     /// If the socket has failed. Operations in flight stay in flight.
     pub fn wait(&mut self, timeout: Duration) -> io::Result<Vec<Completion<S::Reply>>> {
-        Ok(self.connection.wait(timeout)?.into_iter().map(complete::<S>).collect())
+        let completed = self.connection.wait(timeout)?;
+        Ok(self.decode(completed))
     }
 
     /// Waits for at most `timeout` until the service has sent a message, and returns it.
@@ -121,8 +188,8 @@ impl<S: Interface> PipelinedClient<S> {
         self.connection.core().session_until()
     }
 
-    /// Why the client gets no replies, as far as it can see. Call this after an operation has ended
-    /// without one, or after [`Event::ContactLost`].
+    /// Why the client gets no replies, as far as it can see. Call this after
+    /// [`Event::ContactLost`], or while operations wait; a [`CallError`] already includes it.
     pub fn last_error(&self) -> LastError {
         self.connection.last_error()
     }
@@ -132,7 +199,8 @@ impl<S: Interface> PipelinedClient<S> {
     /// # Errors
     /// If the socket has failed.
     pub fn poll(&mut self) -> io::Result<Vec<Completion<S::Reply>>> {
-        Ok(self.connection.poll()?.into_iter().map(complete::<S>).collect())
+        let completed = self.connection.poll()?;
+        Ok(self.decode(completed))
     }
 
     /// Sends all submitted requests.
@@ -204,5 +272,27 @@ impl<S: Interface> PipelinedClient<S> {
     /// Returns a handle that ends a [`wait`](Self::wait) from any thread.
     pub fn waker(&self) -> Waker {
         self.connection.waker()
+    }
+}
+
+impl<S: Service> PipelinedClient<S> {
+    /// Like [`submit`](Self::submit), but the cluster executes a write only once for each `key`. See
+    /// [`Client::call_idempotent`](super::Client::call_idempotent).
+    ///
+    /// # Errors
+    /// As for [`submit`](Self::submit), or if the key is invalid.
+    pub fn submit_idempotent(&mut self, key: &str, request: &S::Request) -> Result<Ticket, CallError> {
+        Ok(self.connection.submit(<S as Service>::classify(request), encode_idempotent::<S>(key, request)?)?)
+    }
+}
+
+impl PipelinedClient<Bytes> {
+    /// Like [`submit`](Self::submit), which sends raw bytes as a write, but with an explicit class. See
+    /// [`Interface::classify`] for its effect.
+    ///
+    /// # Errors
+    /// As for [`submit`](Self::submit).
+    pub fn submit_as(&mut self, class: Class, request: &[u8]) -> Result<Ticket, CallError> {
+        Ok(self.connection.submit(class, Bytes::copy_from_slice(request))?)
     }
 }

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use r2p2::Instant;
-use r2p2::client::{Kind, Outcome};
+use r2p2::client::{Class, Outcome};
 
 use crate::checkers::Violation;
 use crate::registers::{Request, decode_reply};
@@ -57,7 +57,7 @@ impl Neighbour {
             other.report(Violation::ClustersMix { what });
         }
         (self.writes, self.write_at) = (self.writes + 1, other.now() + WRITE_EVERY);
-        self.world.client_mut(0).submit(Kind::Write, Request::Add(0, STEP).encode());
+        self.world.client_mut(0).submit(Class::Write, Request::Add(0, STEP).encode());
     }
 
     fn disturbance(&mut self) -> Option<String> {

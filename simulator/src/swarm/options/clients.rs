@@ -55,7 +55,7 @@ impl ClientOptions {
         config.clients = self.count();
         config.rid_count = self.few_rids;
         // A client that gave up would hide a missing reply.
-        config.client.give_up = Duration::from_secs(3600);
+        config.client.timeout = Duration::from_secs(3600);
         config.client.direct_reads = self.direct_reads;
         config.client.orders_lone_reads = true;
         config.client.bundle_max = self.bundle_max();

@@ -15,7 +15,7 @@ use super::random::Draw;
 use crate::WorldConfig;
 
 /// Time after which a client of a router gives up. Lost datagrams are not retransmitted there.
-const ROUTED_GIVE_UP: Duration = Duration::from_secs(2);
+const ROUTED_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The gateway or router to which clients send, and its faults.
 #[derive(Clone, PartialEq, Debug)]
@@ -69,7 +69,7 @@ impl FrontendOptions {
         if let Some(router) = self.router_in(mode) {
             config.router = Some(router.clone());
             config.client.policy = Some(Policy::LoadBalanced);
-            config.client.give_up = ROUTED_GIVE_UP;
+            config.client.timeout = ROUTED_TIMEOUT;
         } else if let Some(gateway) = &self.gateway {
             config.gateway = Some(gateway.clone());
             config.client.unicast_after = AROUND_GATEWAY_AFTER;

@@ -12,7 +12,7 @@ use std::time::Duration;
 use hovercraft_admin::operator::Overview;
 use hovercraft_core::node::CLOCK_JUMP_MAX;
 use hovercraft_core::{LogIndex, MemberId, Mode, Node};
-use r2p2::client::{Kind, NotExecuted, Outcome};
+use r2p2::client::{Class, NotExecuted, Outcome};
 use r2p2::wire::{Header, Packet, Policy};
 use rand::Rng;
 
@@ -64,7 +64,7 @@ pub(super) fn meet_again(options: &Options, world: &mut World, workload: &mut Wo
     let mut steady_state = SteadyStateCheck::new(options, world, workload, false);
     world.run_for(ANSWERED_WITHIN);
     for client in options.without_sessions()..world.clients().count() {
-        let is_sent = steady_state.workload.probe(world, client, Kind::Write).map_err(|error| error.to_string())?;
+        let is_sent = steady_state.workload.probe(world, client, Class::Write).map_err(|error| error.to_string())?;
         if is_sent && options.network.nats && options.frontend.gateway.is_some() {
             // Only after a timeout does a client open its new NAT to all nodes (protocol.md
             // §7.16).
@@ -146,8 +146,8 @@ impl<'a> SteadyStateCheck<'a> {
         // again.
         let first = if self.options.cluster.mode == Mode::Raft { self.options.clients.plain } else { 0 };
         for client in first..world.clients().count() {
-            self.call(world, client, Kind::Write)?;
-            self.call(world, client, Kind::Read)?;
+            self.call(world, client, Class::Write)?;
+            self.call(world, client, Class::Read)?;
         }
         let more: u64 = elections(world).iter().zip(before).map(|(now, before)| now.saturating_sub(before)).sum();
         if more > 0 && self.is_healthy {
@@ -217,7 +217,7 @@ impl<'a> SteadyStateCheck<'a> {
         self.workload.check_sessions(self.options, world);
         let earlier = self.workload.sessions.last_context();
         let before = self.workload.operations.len();
-        self.call(world, world.clients().count() - 1, Kind::Write)?;
+        self.call(world, world.clients().count() - 1, Class::Write)?;
         self.workload.check_sessions(self.options, world);
         // The service never sees the write of a client with another interface, or one that its
         // idempotency key answers above the quota.
@@ -246,15 +246,16 @@ impl<'a> SteadyStateCheck<'a> {
     }
 
     /// Executes one operation.
-    fn call(&mut self, world: &mut World, client: usize, kind: Kind) -> Result {
+    fn call(&mut self, world: &mut World, client: usize, class: Class) -> Result {
         let mut has_waited_for_dead_node = false;
         // The first reply may be that the session has expired.
         for _ in 0..3 {
             self.lose_copies(world);
             let (lists_dead_node, timeouts) =
                 (lists_dead_node(world, client), world.client(client).counters().timeouts);
-            let what = || format!("without any fault, client {client} sent a {}", name(kind));
-            let submitted = self.workload.probe(world, client, kind).map_err(|error| format!("{}: {error}", what()))?;
+            let what = || format!("without any fault, client {client} sent a {}", name(class));
+            let submitted =
+                self.workload.probe(world, client, class).map_err(|error| format!("{}: {error}", what()))?;
             if !submitted {
                 return Ok(());
             }
@@ -285,7 +286,7 @@ impl<'a> SteadyStateCheck<'a> {
         let is_by_forward_ids =
             !self.is_healthy || self.workload.operations.last().is_some_and(|last| self.needs_forward_ids(last));
         // The timeout of a direct read is longer too, and a client tries each dead member once.
-        let is_retransmitted = self.options.clients.direct_reads && kind == Kind::Read && has_waited_for_dead_node;
+        let is_retransmitted = self.options.clients.direct_reads && class == Class::Read && has_waited_for_dead_node;
         if (is_by_forward_ids || is_retransmitted) && self.options.sessions.expiry < REST * 2 {
             return Ok(());
         }
@@ -338,7 +339,7 @@ impl<'a> SteadyStateCheck<'a> {
         let clients = self.options.without_sessions()..world.clients().count();
         let mut waiting = Vec::new();
         for client in clients.take(AT_DEATH) {
-            let submitted = self.workload.probe(world, client, Kind::Write);
+            let submitted = self.workload.probe(world, client, Class::Write);
             if submitted.map_err(|error| format!("client {client} cannot send: {error}"))? {
                 waiting.push(client);
             }
@@ -360,15 +361,15 @@ impl<'a> SteadyStateCheck<'a> {
         }
         world.run_for(REST);
         let last = world.clients().count() - 1;
-        self.call(world, last, Kind::Read)?;
-        self.call(world, last, Kind::Write)
+        self.call(world, last, Class::Read)?;
+        self.call(world, last, Class::Write)
     }
 }
 
-fn name(kind: Kind) -> &'static str {
-    match kind {
-        Kind::Read => "read",
-        Kind::Write => "write",
+fn name(class: Class) -> &'static str {
+    match class {
+        Class::Read => "read",
+        Class::Write => "write",
     }
 }
 

@@ -150,7 +150,7 @@ pub struct Executed {
     pub(crate) upgrade: Option<QueryContext>,
     /// Whether a timer has ever been pending.
     pub(crate) has_set_timer: bool,
-    /// Requests that any replica has refused.
+    /// Requests that any replica has refused, or that an operator has to skip.
     refused: BTreeSet<Bytes>,
     /// Writes above the quota that were answered by their idempotency key, with their answers.
     repetitions: Vec<(Bytes, CallResult)>,
@@ -247,11 +247,15 @@ impl Executed {
         false
     }
 
-    /// Records that the write with this context has panicked on purpose. Discards the earlier calls
-    /// for the same entry, because they take no effect.
-    pub(super) fn halted(&mut self, context: &QueryContext) {
-        let index = context.index();
-        self.skipped.insert(index, context.now());
+    /// Records that the write `call` has panicked on purpose. Discards the earlier calls for the same
+    /// entry, because they take no effect.
+    pub(super) fn halted(&mut self, call: &Call) {
+        if let Action::Write(request) = &call.action {
+            self.refused.insert(request.clone());
+        }
+
+        let index = call.context.index();
+        self.skipped.insert(index, call.context.now());
         self.calls.retain(|(at, _), _| *at != index);
         self.states.retain(|(at, _), _| *at != index);
     }
@@ -299,7 +303,12 @@ impl Executed {
 
     /// Records that a replica has answered a write by its idempotency key, without a call.
     pub(super) fn repeated(&mut self, request: &[u8], answer: CallResult) {
-        self.repetitions.push((Bytes::copy_from_slice(request), answer));
+        let request = Bytes::copy_from_slice(request);
+        if matches!(answer, CallResult::Refused(_)) {
+            self.refused.insert(request);
+        } else {
+            self.repetitions.push((request, answer));
+        }
     }
 
     /// Returns whether a replica has answered `request` by its idempotency key with `answer`.
@@ -334,7 +343,7 @@ impl Executed {
         }
     }
 
-    /// Returns whether any replica has refused `request`.
+    /// Returns whether any replica has refused `request`, or has panicked on it on purpose.
     pub(crate) fn has_refused(&self, request: &Bytes) -> bool {
         self.refused.contains(request)
     }

@@ -18,7 +18,7 @@ use std::sync::{Arc, MutexGuard};
 
 use bytes::Bytes;
 use history::linearizability::BUDGET_DEFAULT;
-use hovercraft_core::applier::{OVER_QUOTA, REASON_EVICTED};
+use hovercraft_core::reasons::{OVER_QUOTA, REASON_EVICTED};
 use hovercraft_core::{LogIndex, Mode};
 use r2p2::client::{NotExecuted, Outcome};
 
@@ -125,9 +125,6 @@ fn wrong_reply(plan: &Plan, logs: &[MutexGuard<'_, Executed>], operation: &Opera
         is_equal(answer) && (operation.is_read || matches!(call.action, Action::Write(_)))
     };
     let is_known = |log: &Executed| match operation.index {
-        Some(index) if log.skipped.contains_key(&index) && !operation.is_read => {
-            matches!(received, CallResult::Error(_))
-        }
         Some(index) => log.answers(index, &operation.request).any(is_right),
         None => log.indices(&operation.request).any(|index| log.answers(index, &operation.request).any(is_right)),
     };

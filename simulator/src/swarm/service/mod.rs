@@ -4,7 +4,7 @@
 //! calls in a shared log (`executed`). After the run, the `judge` compares that log with what the
 //! clients have seen, and with a `replay` on new copies of the service.
 
-pub(super) mod age;
+pub(crate) mod age;
 pub(crate) mod executed;
 pub(crate) mod exercised;
 mod explain;

@@ -12,10 +12,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use hovercraft_core::applier::Applier;
+use hovercraft_core::reasons::KEY_REUSED;
 use hovercraft_core::service::{Descriptor, Effects, Machine, Partitions, SnapshotView, Versions};
 use hovercraft_core::table::{Summary, UNREADABLE};
 use hovercraft_core::{Class, ClientId, Context, QueryContext, Reply, SessionEnd};
-use r2p2::client::Kind;
 
 use super::age::Age;
 use super::executed::{Finding, Log, Logs, Progress, State, lock};
@@ -103,16 +103,16 @@ impl Observed {
         self.made.get_mut().push(Made { call, done, next_timer, has_partitions });
     }
 
-    /// Checks that a `Service` refuses only requests that the version in force cannot decode. If
-    /// such a request is a write, it must also be ordered as a write, so that the refusal is cached
-    /// as its reply.
+    /// Checks that a `Service` refuses only requests that the version in force cannot decode, or
+    /// that reuse an idempotency key. If such a request is a write, it must also be ordered as a
+    /// write, so that the refusal is cached as its reply.
     fn check_refusal(&self, log: &Log, call: &Call, done: &Done) {
         let in_force = || self.plan.build_of(call.context.version());
         let is_wrong = match (&done.answer, &call.action) {
-            (CallResult::Refused(_), Action::Write(request)) => in_force().knows(request),
+            (CallResult::Refused(reason), Action::Write(request)) => reason != KEY_REUSED && in_force().knows(request),
             (CallResult::Refused(_), Action::Read(request)) => {
                 let new = &self.plan.new;
-                let is_new_write = new.knows(request) && new.kind_of(request) == Kind::Write;
+                let is_new_write = new.knows(request) && new.class_of(request) == Class::Write;
                 in_force().knows(request) || is_new_write && !self.plan.changes_interface()
             }
             _ => false,
@@ -150,7 +150,7 @@ impl Machine for Observed {
         0
     }
 
-    fn begin(&mut self, _: &QueryContext, _: Class, _: &Bytes) -> bool {
+    fn begin(&mut self, _: &Bytes, _: &QueryContext, _: Class) -> bool {
         false
     }
 
@@ -178,23 +178,23 @@ impl Machine for Observed {
         self.machine.quota_filter()
     }
 
-    fn repeat_reply(&self, context: &QueryContext, request: &[u8], reply: &mut Reply) -> bool {
-        let is_repeated = self.machine.repeat_reply(context, request, reply);
+    fn repeat_reply(&self, request: &[u8], context: &QueryContext, reply: &mut Reply) -> bool {
+        let is_repeated = self.machine.repeat_reply(request, context, reply);
         if is_repeated && let Some(log) = &self.log {
             lock(log).repeated(request, CallResult::of(reply));
         }
         is_repeated
     }
 
-    fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
+    fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
         self.call(Action::Write(request.clone()), context, reply);
         self.is_damaged |= self.next_write_damages.take();
     }
 
-    fn query(&self, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
-        let Some(log) = &self.log else { return self.machine.query(context, request, reply) };
+    fn query(&self, request: &Bytes, context: &QueryContext, reply: &mut Reply) {
+        let Some(log) = &self.log else { return self.machine.query(request, context, reply) };
         let call = Call { action: Action::Read(request.clone()), context: *context, reply_max: reply.remaining() };
-        reporting_panics(log, &call, || self.machine.query(context, request, reply));
+        reporting_panics(log, &call, || self.machine.query(request, context, reply));
         let done = Done { answer: CallResult::of(reply), messages: Vec::new() };
         self.check_refusal(log, &call, &done);
         self.made.borrow_mut().push(Made {
@@ -315,7 +315,7 @@ fn reporting_panics<R>(log: &Log, call: &Call, execute: impl FnOnce() -> R) -> R
         match panics::last() {
             // The disk has failed, and not the service.
             _ if panic.downcast_ref() == Some(&UNREADABLE) => {}
-            message if message.starts_with(PLANNED_PANIC) => lock(log).halted(&call.context),
+            message if message.starts_with(PLANNED_PANIC) => lock(log).halted(call),
             message => _ = lock(log).finding.get_or_insert(Finding::Panicked { call: call.clone(), message }),
         }
         resume_unwind(panic)

@@ -7,7 +7,6 @@ use bytes::Bytes;
 use history::subject::{Subject, Value, shorten};
 use hovercraft_core::Class;
 use hovercraft_core::service::{Fit, Machine, Versions};
-use r2p2::client::Kind;
 use rand::rngs::SmallRng;
 
 use super::age::Age;
@@ -27,7 +26,7 @@ pub(crate) struct Plan {
     pub(crate) old: Option<Build>,
     /// Builds a request for the steady-state check, which follows the faults of a run. If `None`,
     /// that check generates requests like a client.
-    pub(crate) probe: Option<fn(Kind) -> Bytes>,
+    pub(crate) probe: Option<fn(Class) -> Bytes>,
     pub(crate) models: Vec<Model>,
     /// Whether equal seeds are known to give equal runs.
     pub(crate) is_deterministic: bool,
@@ -229,24 +228,21 @@ impl Build {
         shorten(&(self.texts.request)(request))
     }
 
-    /// Draws requests from `generator` until one has this `kind`. `None` if `DRAWS_MAX` attempts
+    /// Draws requests from `generator` until one has this `class`. `None` if `DRAWS_MAX` attempts
     /// yield none.
     pub(crate) fn draw_kind(
         &self,
-        kind: Kind,
+        class: Class,
         rng: &mut SmallRng,
         client: &mut SimulatedClient,
         generator: &mut Generator,
     ) -> Option<Bytes> {
-        (0..DRAWS_MAX).map(|_| generator(rng, client)).find(|request| self.kind_of(request) == kind)
+        (0..DRAWS_MAX).map(|_| generator(rng, client)).find(|request| self.class_of(request) == class)
     }
 
     /// Returns whether `request` is a read or a write under this program's own version.
-    pub(crate) fn kind_of(&self, request: &[u8]) -> Kind {
-        match self.classifier()(self.version(), request) {
-            Class::Read => Kind::Read,
-            Class::Write => Kind::Write,
-        }
+    pub(crate) fn class_of(&self, request: &[u8]) -> Class {
+        self.classifier()(self.version(), request)
     }
 }
 
@@ -346,7 +342,7 @@ impl SimulatedClient {
     }
 }
 
-/// Maximum number of requests that are drawn until one is of a certain kind.
+/// Maximum number of requests that are drawn until one is of a certain class.
 const DRAWS_MAX: u32 = 200;
 
 impl Texts {

@@ -9,7 +9,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hovercraft_core::{Class, Mode};
 use r2p2::Instant;
-use r2p2::client::{Completion, Kind, NotExecuted, Outcome, SubmitError, Ticket};
+use r2p2::client::{Completion, NotExecuted, Outcome, SubmitError, Ticket};
 use rand::Rng;
 use rand::rngs::SmallRng;
 
@@ -235,15 +235,21 @@ impl Workload {
         let (think, first) = (options.workload.think * count as u32 / load as u32, self.operations.len());
         for _ in 0..count {
             let like = self.operations.get(first).filter(|_| is_uniform);
-            let kind = like.map(|first| if first.is_read { Kind::Read } else { Kind::Write });
-            self.submit(options, world, number, (think, kind));
+            let class = like.map(|first| if first.is_read { Class::Read } else { Class::Write });
+            self.submit(options, world, number, (think, class));
         }
         world.client_mut(number).drive();
     }
 
-    /// Lets client `number` submit an operation, if possible of this `kind`. The client's next
+    /// Lets client `number` submit an operation, if possible of this `class`. The client's next
     /// submission follows after a mean time of `think`.
-    fn submit(&mut self, options: &Options, world: &mut World, number: usize, (think, kind): (Duration, Option<Kind>)) {
+    fn submit(
+        &mut self,
+        options: &Options,
+        world: &mut World,
+        number: usize,
+        (think, class): (Duration, Option<Class>),
+    ) {
         let now = world.now();
         let may_write = self.plan.has_sessionless_writes;
         let client = &mut self.clients[number];
@@ -254,11 +260,11 @@ impl Workload {
         }
         let build = self.plan.build(client.state.age);
         let request = if client.state.has_session || may_write {
-            let drawn =
-                kind.and_then(|kind| build.draw_kind(kind, &mut client.rng, &mut client.state, &mut client.generator));
+            let drawn = class
+                .and_then(|class| build.draw_kind(class, &mut client.rng, &mut client.state, &mut client.generator));
             drawn.unwrap_or_else(|| (client.generator)(&mut client.rng, &mut client.state))
         } else {
-            let drawn = build.draw_kind(Kind::Read, &mut client.rng, &mut client.state, &mut client.generator);
+            let drawn = build.draw_kind(Class::Read, &mut client.rng, &mut client.state, &mut client.generator);
             let Some(request) = drawn else { return };
             request
         };
@@ -276,33 +282,33 @@ impl Workload {
         let cancel = client.rng.random_bool(options.workload.cancels);
         let timeout = wait(&mut client.rng, TIMEOUT);
         let cancel_at = if cancel { now + timeout } else { Instant::FAR_FUTURE };
-        let kind = match (build.kind_of(&request), is_misjudged) {
-            (Kind::Read, false) | (Kind::Write, true) => Kind::Read,
-            (Kind::Write, false) | (Kind::Read, true) => Kind::Write,
+        let class = match (build.class_of(&request), is_misjudged) {
+            (Class::Read, false) | (Class::Write, true) => Class::Read,
+            (Class::Write, false) | (Class::Read, true) => Class::Write,
         };
         // A client that has reached its limits drops the operation.
-        _ = self.send(world, number, kind, request, cancel_at);
+        _ = self.send(world, number, class, request, cancel_at);
     }
 
-    /// Submits a request of this kind for the steady-state check. Returns false if the client
+    /// Submits a request of this class for the steady-state check. Returns false if the client
     /// cannot or may not send such a request.
     ///
     /// # Errors
     /// The client has reached its limits.
-    pub(super) fn probe(&mut self, world: &mut World, number: usize, kind: Kind) -> Result<bool, SubmitError> {
+    pub(super) fn probe(&mut self, world: &mut World, number: usize, class: Class) -> Result<bool, SubmitError> {
         world.await_pause(number);
         let client = &mut self.clients[number];
-        let is_unsafe = kind == Kind::Write && !self.plan.has_sessionless_writes || self.needs_sessions;
+        let is_unsafe = class == Class::Write && !self.plan.has_sessionless_writes || self.needs_sessions;
         if is_unsafe && !client.state.has_session {
             return Ok(false);
         }
         let build = self.plan.build(client.state.age);
         let request = match self.plan.probe {
-            Some(probe) => Some(probe(kind)),
-            None => build.draw_kind(kind, &mut client.rng, &mut client.state, &mut client.generator),
+            Some(probe) => Some(probe(class)),
+            None => build.draw_kind(class, &mut client.rng, &mut client.state, &mut client.generator),
         };
         let Some(request) = request else { return Ok(false) };
-        let sent = self.send(world, number, kind, request, Instant::FAR_FUTURE);
+        let sent = self.send(world, number, class, request, Instant::FAR_FUTURE);
         world.client_mut(number).drive();
         sent.map(|()| true)
     }
@@ -312,14 +318,14 @@ impl Workload {
         &mut self,
         world: &mut World,
         number: usize,
-        kind: Kind,
+        class: Class,
         request: Bytes,
         cancel_at: Instant,
     ) -> Result<(), SubmitError> {
         if let Some(what) = self.classified_differently(number, &request) {
             world.report(Violation::UpgradeUnsafe { what });
         }
-        let ticket = world.client_mut(number).hand_in(Duration::ZERO, kind, request.clone())?;
+        let ticket = world.client_mut(number).hand_in(Duration::ZERO, class, request.clone())?;
         let client = &mut self.clients[number];
         client.outstanding.insert(ticket, (self.operations.len(), cancel_at));
         self.operations.push(Operation {
@@ -327,7 +333,7 @@ impl Workload {
             has_session: client.state.has_session,
             age: client.state.age,
             version: self.version,
-            is_read: self.plan.build(client.state.age).kind_of(&request) == Kind::Read,
+            is_read: self.plan.build(client.state.age).class_of(&request) == Class::Read,
             request,
             call: world.now(),
             end: None,
@@ -396,8 +402,6 @@ impl Workload {
             Outcome::Expired
             | Outcome::Unknown
             | Outcome::NotExecuted(NotExecuted::NeverSent | NotExecuted::Overloaded | NotExecuted::Key(_)) => false,
-            // A new reason needs a rule here.
-            Outcome::NotExecuted(_) => true,
         };
         if is_wrong {
             self.invalid_reply.get_or_insert_with(|| {

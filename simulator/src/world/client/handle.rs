@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hovercraft_core::NodeId;
 use hovercraft_core::client::{
-    Completion, Endpoint, EndpointOutput, Event, Kind, Receivers, Recipient, SubmitError, Ticket,
+    Class, Completion, Endpoint, EndpointOutput, Event, Receivers, Recipient, SubmitError, Ticket,
 };
 use r2p2::Instant;
 use r2p2::server::Via;
@@ -40,24 +40,24 @@ impl<'a> ClientMut<'a> {
     // Operations.
 
     /// Submits an operation.
-    pub fn submit(&mut self, kind: Kind, body: impl Into<Bytes>) -> Ticket {
-        self.try_submit(kind, body).expect("the client has not reached its limits")
+    pub fn submit(&mut self, class: Class, body: impl Into<Bytes>) -> Ticket {
+        self.try_submit(class, body).expect("the client has not reached its limits")
     }
 
     /// Submits an operation of a client that may have reached its limits.
     ///
     /// # Errors
     /// See [`SubmitError`].
-    pub fn try_submit(&mut self, kind: Kind, body: impl Into<Bytes>) -> Result<Ticket, SubmitError> {
-        let submitted = self.hand_in(Duration::ZERO, kind, body.into());
+    pub fn try_submit(&mut self, class: Class, body: impl Into<Bytes>) -> Result<Ticket, SubmitError> {
+        let submitted = self.hand_in(Duration::ZERO, class, body.into());
         self.drive();
         submitted
     }
 
     /// Submits several operations before the client sends anything, so that they may share one
     /// request (a bundle).
-    pub fn submit_together(&mut self, operations: impl IntoIterator<Item = (Kind, Bytes)>) -> Vec<Ticket> {
-        let submit = |(kind, body)| self.hand_in(Duration::ZERO, kind, body);
+    pub fn submit_together(&mut self, operations: impl IntoIterator<Item = (Class, Bytes)>) -> Vec<Ticket> {
+        let submit = |(class, body)| self.hand_in(Duration::ZERO, class, body);
         let tickets: Result<_, _> = operations.into_iter().map(submit).collect();
         self.drive();
         tickets.expect("the client has not reached its limits")
@@ -68,19 +68,19 @@ impl<'a> ClientMut<'a> {
     ///
     /// # Errors
     /// See [`SubmitError`].
-    pub fn hand_in(&mut self, waited: Duration, kind: Kind, body: Bytes) -> Result<Ticket, SubmitError> {
+    pub fn hand_in(&mut self, waited: Duration, class: Class, body: Bytes) -> Result<Ticket, SubmitError> {
         let client = self.number;
         let now = self.cx.now();
         let local = self.local_now();
         let since = local - waited;
         let host = self.clients.host_mut(client);
-        let ticket = host.endpoint_mut().submit_since(local, since, kind, body.clone())?;
+        let ticket = host.endpoint_mut().submit_since(local, since, class, body.clone())?;
 
         if self.cx.config.checks {
-            host.own_fate().submitted(ticket, kind, body.clone(), since + self.cx.config.client.give_up);
+            host.own_fate().submitted(ticket, class, body.clone(), since + self.cx.config.client.timeout);
         }
         if let Some(recording) = self.cx.observer.recording() {
-            recording.invoked(now, client, ticket, kind, body);
+            recording.invoked(now, client, ticket, class, body);
         }
         self.cx.record(EventKind::Invoked { client, ticket });
         Ok(ticket)

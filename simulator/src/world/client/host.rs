@@ -202,7 +202,12 @@ impl ClientHost {
         if let Some(first) = self.outcomes.first_packet(completion.ticket) {
             self.session_use.ended(first, &completion.outcome, self.endpoint.core().config());
         }
-        if self.own_fate.is_open(completion.ticket) { self.outcomes.ended(completion) } else { Ok(()) }
+        if !self.own_fate.is_open(completion.ticket) {
+            return Ok(());
+        }
+
+        self.outcomes.check_position(completion, self.endpoint.position())?;
+        self.outcomes.ended(completion)
     }
 
     /// Checks a client that is idle from `local` until `at`, both on its own clock. Also runs the

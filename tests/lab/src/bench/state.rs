@@ -32,7 +32,6 @@ use hovercraft_measure::statistics::median;
 use hovercraft_measure::tcp::{self, RequestProtocol};
 use hovercraft_measure::verdict::Demands;
 use hovercraft_platform::{process, thread};
-use hovercraft_runtime::client::Outcome;
 use r2p2::Instant;
 use r2p2_udp::Clock;
 use serde_json::{Value, json};
@@ -154,7 +153,7 @@ impl Args {
             arrivals: arrivals::Process::Poisson,
             warm_up: self.duration / 4,
             duration: self.duration,
-            give_up: Duration::from_secs(10),
+            timeout: Duration::from_secs(10),
             seed: 1,
         }
     }
@@ -232,7 +231,7 @@ impl Run<'_> {
         let mut times = [Vec::new(), Vec::new()];
         let (_, load) = self.under_load(system, records, rate, |cluster| {
             let ids: Vec<u16> = cluster.nodes.keys().copied().collect();
-            let options = ClientOptions { give_up: PACE, ..cluster.client_options() };
+            let options = ClientOptions { timeout: PACE, ..cluster.client_options() };
             for (kill, (place, &id)) in (0..self.args.kills).zip(ids.iter().enumerate().cycle()) {
                 self.progress(name, f64::from(kill) / f64::from(self.args.kills));
                 wait(self.events, self.clock, BEFORE_KILL)?;
@@ -526,8 +525,8 @@ impl Requests for Recorded {
         self.requests.draw()
     }
 
-    fn ended(&mut self, &Ended { sent, at, outcome }: &Ended<'_>) {
-        _ = self.ended.send(Write { sent, at, is_answered: matches!(outcome, Outcome::Ok(_)) });
+    fn ended(&mut self, &Ended { sent, at, result, .. }: &Ended<'_>) {
+        _ = self.ended.send(Write { sent, at, is_answered: result.is_ok() });
     }
 }
 

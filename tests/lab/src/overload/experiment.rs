@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use hovercraft_core::{Mode, Term};
 use r2p2::Instant;
-use r2p2::client::{Kind, NotExecuted, Outcome, Ticket};
+use r2p2::client::{Class, NotExecuted, Outcome, Ticket};
 
 use rand::Rng;
 use rand::rngs::SmallRng;
@@ -40,13 +40,13 @@ pub enum Pace {
     InFlight(usize),
 }
 
-/// A stream of requests of one kind and size, sent by a range of clients.
+/// A stream of requests of one class and size, sent by a range of clients.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Flow {
     /// Numbers of the clients that send this flow. They may take part in other flows too.
     pub clients: Range<usize>,
     /// Whether the requests read or write.
-    pub kind: Kind,
+    pub class: Class,
     /// Length of a request in bytes, at least [`SHORT`].
     pub len: usize,
     /// Length of the reply to a read in bytes, if it is above 8.
@@ -83,10 +83,10 @@ impl Experiment {
             let some = first..clients.min(first + OPENED_AT_ONCE);
             for client in some.clone() {
                 new.world.network_mut().set_distance(Party::Client(client), setup.client_distance);
-                new.world.client_mut(client).submit(Kind::Read, Request::Get(0).encode());
+                new.world.client_mut(client).submit(Class::Read, Request::Get(0).encode());
             }
             for client in some {
-                new.world.run_until(setup.world.client.give_up, |world| world.clients().has_completions_of(client));
+                new.world.run_until(setup.world.client.timeout, |world| world.clients().has_completions_of(client));
                 new.world.client_mut(client).take_completions();
             }
         }
@@ -261,7 +261,7 @@ impl Experiment {
         };
         self.operations.borrow_mut().push(operation);
         let register = number as u64 % 64;
-        let request = if flow.kind == Kind::Read {
+        let request = if flow.class == Class::Read {
             Request::Get(u64::from(flow.reply_len) << 32 | register)
         } else {
             Request::Add(register, 1)
@@ -270,7 +270,7 @@ impl Experiment {
         let request = request.encode();
         body[..request.len()].copy_from_slice(&request);
         body[NUMBER_AT..SHORT].copy_from_slice(&(number as u64).to_be_bytes());
-        let submitted = self.world.client_mut(client).hand_in(Duration::ZERO, flow.kind, body.into());
+        let submitted = self.world.client_mut(client).hand_in(Duration::ZERO, flow.class, body.into());
         if !self.has_bundles() {
             self.world.client_mut(client).drive();
         }

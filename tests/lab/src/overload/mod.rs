@@ -9,7 +9,7 @@ mod measurement;
 
 use std::time::Duration;
 
-use r2p2::client::{ClientConfig, Kind};
+use r2p2::client::{Class, ClientConfig};
 use r2p2::congestion::TARGET_DELAY;
 use r2p2::wire::BUNDLE_MAX;
 
@@ -42,7 +42,7 @@ pub struct Setup {
     /// One-way delay between each follower of the first leader and all other hosts.
     pub follower_distance: Duration,
     /// Whether the requests read or write.
-    pub kind: Kind,
+    pub class: Class,
     /// Length of a request in bytes, at least [`SHORT`].
     pub len: usize,
     /// Length of the reply to a read in bytes, if it is above 8.
@@ -78,7 +78,7 @@ impl Setup {
             service_time,
             client_distance: Duration::ZERO,
             follower_distance: Duration::ZERO,
-            kind: Kind::Write,
+            class: Class::Write,
             len: SHORT,
             reply_len: 0,
         }
@@ -95,7 +95,7 @@ impl Setup {
 
     /// Returns the flow in which all clients send the requests of this setup.
     pub fn flow(&self, pace: Pace) -> Flow {
-        Flow { clients: 0..self.world.clients, kind: self.kind, len: self.len, reply_len: self.reply_len, pace }
+        Flow { clients: 0..self.world.clients, class: self.class, len: self.len, reply_len: self.reply_len, pace }
     }
 
     /// Returns an approximate upper bound on the latency of a request of `len` bytes in an idle
@@ -120,7 +120,7 @@ impl Setup {
     pub fn closed_loop(&self, in_flight: usize) -> Measurement {
         let mut setup = self.clone();
         setup.world.clients = setup.world.clients.min(16);
-        setup.world.client.give_up = ClientConfig::default().give_up;
+        setup.world.client.timeout = ClientConfig::default().timeout;
         let (mut experiment, flows) = (Experiment::new(&setup), [setup.flow(Pace::InFlight(in_flight))]);
         let time = Duration::from_millis(50).max(self.idle_latency(self.len) * 200);
         experiment.offer(&flows, time);
@@ -175,7 +175,7 @@ mod tests {
     fn every_node_executes_a_write_and_one_node_a_read() {
         let mut setup = Setup::new(1, 2, MS);
         setup.world.checks = true;
-        let (writes, reads) = (goodput(&setup, 2), goodput(&Setup { kind: Kind::Read, ..setup }, 6));
+        let (writes, reads) = (goodput(&setup, 2), goodput(&Setup { class: Class::Read, ..setup }, 6));
         assert!((950.0..1050.0).contains(&writes) && (2000.0..3050.0).contains(&reads), "{writes}, {reads}");
     }
 

@@ -3,26 +3,26 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use r2p2::client::{Completion, Kind, Outcome, Ticket};
+use r2p2::client::{Class, Completion, Outcome, Ticket};
 
 use super::{TIMEOUT, give_up};
 use simulator::World;
 use simulator::registers::{Request, decode_reply};
 
 /// An operation that a client of a scenario can submit: a request to the test service `Registers`,
-/// or arbitrary bytes with their kind.
+/// or arbitrary bytes with their class.
 pub trait Operation {
     /// Returns whether the client treats this operation as a read or as a write. The service
     /// classifies the request independently.
-    fn kind(&self) -> Kind;
+    fn class(&self) -> Class;
 
     /// Returns the request's bytes.
     fn body(&self) -> Bytes;
 }
 
 impl Operation for Request {
-    fn kind(&self) -> Kind {
-        if matches!(self, Self::Get(_)) { Kind::Read } else { Kind::Write }
+    fn class(&self) -> Class {
+        if matches!(self, Self::Get(_)) { Class::Read } else { Class::Write }
     }
 
     fn body(&self) -> Bytes {
@@ -30,8 +30,8 @@ impl Operation for Request {
     }
 }
 
-impl<B: Clone + Into<Bytes>> Operation for (Kind, B) {
-    fn kind(&self) -> Kind {
+impl<B: Clone + Into<Bytes>> Operation for (Class, B) {
+    fn class(&self) -> Class {
         self.0
     }
 
@@ -54,17 +54,17 @@ impl<'a> ClientHandle<'a> {
 
     /// Submits an operation without waiting for its result.
     pub fn begin(&mut self, operation: impl Operation) -> Ticket {
-        self.world.client_mut(self.number).submit(operation.kind(), operation.body())
+        self.world.client_mut(self.number).submit(operation.class(), operation.body())
     }
 
     /// Submits the same operation several times at once.
     pub fn begin_many(&mut self, count: usize, operation: impl Operation) -> Vec<Ticket> {
-        (0..count).map(|_| self.world.client_mut(self.number).submit(operation.kind(), operation.body())).collect()
+        (0..count).map(|_| self.world.client_mut(self.number).submit(operation.class(), operation.body())).collect()
     }
 
     /// Submits several operations at once, so that the client may bundle them into one request.
     pub fn begin_together(&mut self, operations: impl IntoIterator<Item = impl Operation>) -> Vec<Ticket> {
-        self.world.client_mut(self.number).submit_together(operations.into_iter().map(|one| (one.kind(), one.body())))
+        self.world.client_mut(self.number).submit_together(operations.into_iter().map(|one| (one.class(), one.body())))
     }
 
     /// Returns the number of operations that have not ended.

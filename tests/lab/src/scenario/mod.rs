@@ -29,17 +29,17 @@
 //! s.converge();
 //! ```
 //!
-//! [`Setup::of`] starts a scenario with another service, whose requests are `(Kind, bytes)`:
+//! [`Setup::of`] starts a scenario with another service, whose requests are `(Class, bytes)`:
 //!
 //! ```
 //! use lab::Scenario;
-//! use r2p2::client::{Kind, Outcome};
+//! use r2p2::client::{Class, Outcome};
 //! use simulator::{Registers, registers::Request};
 //!
 //! let mut s = Scenario::cluster(5).clients(2).with(|config| config.network.loss = 0.01).of(Registers::default);
 //! let leader = s.elect();
 //! s.node_mut(leader).kill();
-//! let outcome = s.client(1).call((Kind::Write, Request::Set(3, 1).encode()));
+//! let outcome = s.client(1).call((Class::Write, Request::Set(3, 1).encode()));
 //! assert!(matches!(outcome, Outcome::Ok(_)));
 //! ```
 
@@ -106,7 +106,7 @@ impl Setup {
             config.client.retransmit_initial = hour;
             config.client.retransmit_min = hour;
             config.client.retransmit_max = hour;
-            config.client.give_up = 4 * hour;
+            config.client.timeout = 4 * hour;
             config.client.session_idle = 4 * hour;
         })
     }

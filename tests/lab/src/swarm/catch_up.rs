@@ -22,7 +22,7 @@ use hovercraft_core::message::PIECE_LEN;
 use hovercraft_core::service::BoxError;
 use hovercraft_core::snapshot::CHUNK_LEN;
 use hovercraft_core::{Class, Context, Mode, QueryContext, Reply, StateMachine};
-use r2p2::client::{Kind, Outcome, Route};
+use r2p2::client::{Outcome, Route};
 use rand::Rng;
 
 use simulator::checkers::Violation;
@@ -297,7 +297,7 @@ fn write(world: &mut World, count: usize, len: usize) -> Result {
     let (body, mut submitted, mut answered) = (Bytes::from(vec![7; len]), 0, 0);
     while answered < count {
         while submitted < count.min(answered + PIPELINE) {
-            world.client_mut(0).submit(Kind::Write, body.clone());
+            world.client_mut(0).submit(Class::Write, body.clone());
             submitted += 1;
         }
         if !world.run_until(STALLED_AFTER, |world| world.clients().has_completions()) {
@@ -323,9 +323,9 @@ impl StateMachine for Ballast {
         Class::Write
     }
 
-    fn apply(&mut self, _: &mut Context<'_>, _: &Bytes, _: &mut Reply) {}
+    fn apply(&mut self, _: &Bytes, _: &mut Context<'_>, _: &mut Reply) {}
 
-    fn query(&self, _: &QueryContext, _: &Bytes, _: &mut Reply) {}
+    fn query(&self, _: &Bytes, _: &QueryContext, _: &mut Reply) {}
 
     fn state_hash(&self) -> Option<u64> {
         Some(self.0 as u64)

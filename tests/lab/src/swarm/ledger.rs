@@ -80,7 +80,7 @@ impl StateMachine for Ledger {
         Class::Write
     }
 
-    fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
+    fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
         let Ok(write) = decode::<u64>(request) else { return };
         let (token, timeline) = (context.token(), context.timeline());
         reply.write(&encode(&Appended {
@@ -104,7 +104,7 @@ impl StateMachine for Ledger {
         self.hash = scramble(self.hash ^ context.token()) ^ context.seed();
     }
 
-    fn query(&self, _: &QueryContext, _: &Bytes, _: &mut Reply) {}
+    fn query(&self, _: &Bytes, _: &QueryContext, _: &mut Reply) {}
 
     fn state_hash(&self) -> Option<u64> {
         Some(self.hash)

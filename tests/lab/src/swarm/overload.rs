@@ -15,7 +15,7 @@ use std::fmt;
 use std::time::Duration;
 
 use hovercraft_core::Mode;
-use r2p2::client::{Kind, Route};
+use r2p2::client::{Class, Route};
 use r2p2::congestion::TARGET_DELAY;
 use r2p2::wire::BUNDLE_MAX;
 
@@ -37,7 +37,7 @@ const ADAPTATION_MAX: Duration = Duration::from_secs(8);
 /// Length of an interval that is measured.
 const INTERVAL: Duration = Duration::from_millis(600);
 /// Time after which clients give up. It is far above the bound for the latency.
-const GIVE_UP: Duration = Duration::from_millis(600);
+const CALL_TIMEOUT: Duration = Duration::from_millis(600);
 
 /// Number of datagrams that a client may send before it learns of an overload: its first window of
 /// 32 requests, and the retransmissions of one request.
@@ -94,7 +94,7 @@ pub struct Overload {
     /// Offered load, as a multiple of the cluster's peak goodput.
     pub load: f64,
     /// Whether the requests read or write.
-    pub kind: Kind,
+    pub class: Class,
     /// Whether the clients also send a few long requests beside short ones, or the reverse. It has
     /// no effect with more than 8 clients.
     pub mixes_lengths: bool,
@@ -123,7 +123,7 @@ impl Overload {
             },
             clients: *draw.pick("overloading clients", &[1, 2, 8, 32, 150]),
             load: *draw.pick("load", &[1.5, 3.0, 10.0]),
-            kind: if draw.chance("overloading reads", 0.2) { Kind::Read } else { Kind::Write },
+            class: if draw.chance("overloading reads", 0.2) { Class::Read } else { Class::Write },
             mixes_lengths: draw.chance("mixed lengths", 0.5),
             client_distance: distance("distant clients", "distance of clients"),
             follower_distance: distance("distant followers", "distance of followers"),
@@ -147,7 +147,7 @@ impl Overload {
         let mut setup = Setup::new(options.seed, self.clients, Duration::ZERO);
         (setup.client_distance, setup.follower_distance) = (self.client_distance, self.follower_distance);
         let has_log = options.cluster.mode != Mode::Unreplicated;
-        (setup.kind, setup.datagram_time) = (self.kind, Duration::ZERO);
+        (setup.class, setup.datagram_time) = (self.class, Duration::ZERO);
         // In mode `raft` the first full link is that from the leader to its followers. No window
         // limits the bytes on it, so sessions may expire behind the bodies of ordered entries.
         let is_narrow = matches!(self.bottleneck, Bottleneck::Link { .. });
@@ -161,7 +161,7 @@ impl Overload {
         }
         (world.node.mode, world.aggregators) = (mode, options.cluster.aggregators().min(1));
         (world.node.durable, world.disk) = (options.disks.is_durable(), options.disks.speed.unwrap_or_default());
-        (world.client.give_up, world.client.direct_reads) = (GIVE_UP, options.clients.direct_reads);
+        (world.client.timeout, world.client.direct_reads) = (CALL_TIMEOUT, options.clients.direct_reads);
         if options.clients.bundles.is_some() {
             world.client.bundle_max = BUNDLE_MAX.into();
         }
@@ -172,7 +172,7 @@ impl Overload {
         }
         match self.bottleneck {
             // The nodes share the reads, which would triple the work of the simulator.
-            Bottleneck::Service(time) if setup.kind == Kind::Read => setup.service_time = time * 2,
+            Bottleneck::Service(time) if setup.class == Class::Read => setup.service_time = time * 2,
             Bottleneck::Service(time) => setup.service_time = time,
             Bottleneck::Processor(time) => (setup.datagram_time, world.read_at_once) = (time, 8),
             Bottleneck::Link { megabits, queue, len } => {
@@ -203,7 +203,7 @@ impl Overload {
         (setup.world.clients, setup.world.checks, setup.world.client.congestion_control) = (1, false, false);
         setup.world.client.bundle_max = 1;
         // Retransmissions of requests that only wait would lower the peak.
-        (setup.world.client.retransmit_min, setup.world.client.retransmit_max) = (GIVE_UP, GIVE_UP);
+        (setup.world.client.retransmit_min, setup.world.client.retransmit_max) = (CALL_TIMEOUT, CALL_TIMEOUT);
         let round_trip = setup.idle_latency(setup.len) + TARGET_DELAY;
         let flows = [setup.flow(Pace::InFlight(round_trip.div_duration_f64(self.operation_time()) as usize + 1))];
         let mut experiment = Experiment::new(&setup);
@@ -252,7 +252,7 @@ impl Overload {
             Bottleneck::Link { megabits, .. } => Duration::from_micros(PACKET_BITS / megabits),
             Bottleneck::Service(_) | Bottleneck::Processor(_) => setup.datagram_time * 3,
         };
-        let is_read_at = began + GIVE_UP + datagram_time * FIRST_DATAGRAMS * setup.world.clients as u32;
+        let is_read_at = began + CALL_TIMEOUT + datagram_time * FIRST_DATAGRAMS * setup.world.clients as u32;
         loop {
             let span = experiment.offer(&flows, INTERVAL);
             let beside = flows.get(1).map(|_| experiment.measure(&span, 1));
@@ -330,10 +330,10 @@ impl Overload {
 
 impl fmt::Display for Overload {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { bottleneck, clients, load, kind, mixes_lengths, client_distance, follower_distance } = self;
+        let Self { bottleneck, clients, load, class, mixes_lengths, client_distance, follower_distance } = self;
         write!(
             f,
-            "{load} times the peak from up to {clients} clients, {kind:?}, limited by {bottleneck:?}, mixed lengths \
+            "{load} times the peak from up to {clients} clients, {class:?}, limited by {bottleneck:?}, mixed lengths \
              {mixes_lengths}; clients {client_distance:?} away, followers {follower_distance:?}"
         )
     }

@@ -11,7 +11,6 @@ use std::time::Duration;
 use bytes::Bytes;
 use hovercraft_core::service::{BoxError, Needs, Parallel, ParallelMachine, Parts, decode, encode};
 use hovercraft_core::{Class, ClientId, Context, Mode, QueryContext, Reply, SessionEnd, StateMachine};
-use r2p2::client::Kind;
 use rand::Rng;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
@@ -76,8 +75,8 @@ pub fn check_of<M: StateMachine>(new: impl Fn() -> M + Send + Sync + 'static) ->
             let options = options.clone();
             Box::new(move |rng, client| request(&options, rng, client))
         })
-        .probes(|kind| {
-            if kind == Kind::Read { Request::Get(STEADY_STATE) } else { Request::Add(STEADY_STATE, 1) }.encode()
+        .probes(|class| {
+            if class == Class::Read { Request::Get(STEADY_STATE) } else { Request::Add(STEADY_STATE, 1) }.encode()
         })
         .describe(describe_request, describe_reply)
         .model_by_part::<RegisterModel, u64>(
@@ -192,7 +191,7 @@ impl<const VERSION: u32> LongRegisters<VERSION> {
     fn write(&mut self, hash: u64, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
         let tag = tag_of(request);
         self.is_padded |= tag & PADS != 0 && register_of(request).is_multiple_of(Self::PARTITIONS as u64);
-        self.registers.apply(context, request, reply);
+        self.registers.apply(request, context, reply);
         if tag & ROWS != 0 {
             self.rows.write(tag, context);
         }
@@ -204,7 +203,7 @@ impl<const VERSION: u32> LongRegisters<VERSION> {
     /// `Witness` of each partition that the request uses.
     fn read(&self, hash: u64, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
         if !refuses(context, request, reply) {
-            self.registers.query(context, request, reply);
+            self.registers.query(request, context, reply);
             lengthen(request, (hash ^ self.rows.read(tag_of(request)), context.version()), reply);
         }
     }
@@ -252,7 +251,7 @@ impl<const VERSION: u32> ParallelMachine for LongRegisters<VERSION> {
         self.state_hash().filter(|hash| hash % 3 > 0).map(|_| self.clone())
     }
 
-    fn apply_across(parts: &mut Parts<Self>, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
+    fn apply_across(parts: &mut Parts<Self>, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
         if refuses(context, request, reply) {
             return;
         }
@@ -261,7 +260,7 @@ impl<const VERSION: u32> ParallelMachine for LongRegisters<VERSION> {
         parts[register_of(request)].write(hash, context, request, reply);
     }
 
-    fn query_across(parts: &Parts<Self>, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
+    fn query_across(parts: &Parts<Self>, request: &Bytes, context: &QueryContext, reply: &mut Reply) {
         let hash = parts.iter().fold(0, |hash, part| scramble(hash ^ part.witness.read(context)));
         parts[register_of(request)].read(hash, context, request, reply);
     }
@@ -283,7 +282,7 @@ impl<const VERSION: u32> StateMachine for LongRegisters<VERSION> {
         scramble(tag_of(request)) % 3 == u64::from(VERSION)
     }
 
-    fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
+    fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
         if refuses(context, request, reply) {
             return;
         }
@@ -291,7 +290,7 @@ impl<const VERSION: u32> StateMachine for LongRegisters<VERSION> {
         self.write(self.witness.hash(), context, request, reply);
     }
 
-    fn query(&self, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
+    fn query(&self, request: &Bytes, context: &QueryContext, reply: &mut Reply) {
         self.read(self.witness.read(context), context, request, reply);
     }
 

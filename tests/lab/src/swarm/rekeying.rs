@@ -15,7 +15,7 @@ use std::fmt;
 use std::time::Duration;
 
 use hovercraft_core::Mode;
-use hovercraft_core::client::{AROUND_GATEWAY_AFTER, Kind, Outcome};
+use hovercraft_core::client::{AROUND_GATEWAY_AFTER, Class, Outcome};
 use hovercraft_multicast::gateway::GatewayConfig;
 use r2p2::Instant;
 use r2p2::client::Route;
@@ -83,7 +83,7 @@ impl Rekeying {
         (config.clients, config.operators, config.aggregators) = (CLIENTS, 1, options.cluster.aggregators().min(1));
         (config.unicast, config.loopback) = (options.network.unicast, false);
         (config.node.durable, config.node.sessionless_clients) = (self.is_durable, false);
-        (config.client.needs_cluster, config.client.give_up) = (true, UNLIMITED);
+        (config.client.needs_cluster, config.client.timeout) = (true, UNLIMITED);
         config.node.mode =
             if options.cluster.mode == Mode::Unreplicated { Mode::Hovercraft } else { options.cluster.mode };
         if self.has_gateway {
@@ -238,7 +238,7 @@ impl Phase<'_> {
         let all = (1..=NODES).map(Party::Node).chain((0..=CLIENTS).map(Party::Client));
         all.chain([Party::Gateway, Party::Aggregator(0)]).for_each(|party| seals.shift_clock(party, 2_000_000));
         self.world.node_mut(id).start_with(Launch::default());
-        self.world.client_mut(OUTDATED).submit(Kind::Write, Request::Add(0, 1).encode());
+        self.world.client_mut(OUTDATED).submit(Class::Write, Request::Add(0, 1).encode());
         self.world.run_for(INTRUSION);
         self.write_once(OUTDATED)
     }
@@ -246,7 +246,7 @@ impl Phase<'_> {
     fn write(&mut self, client: usize) {
         if self.pending[client] < 2 {
             self.pending[client] += 1;
-            self.world.client_mut(client).submit(Kind::Write, Request::Add(0, 1).encode());
+            self.world.client_mut(client).submit(Class::Write, Request::Add(0, 1).encode());
         }
     }
 

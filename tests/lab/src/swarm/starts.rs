@@ -18,7 +18,7 @@ use std::time::Duration;
 use hovercraft_admin::operator::{ConfiguredNode, InitError};
 use hovercraft_core::message::Message;
 use hovercraft_core::{MemberId, Mode, Node, NodeId};
-use r2p2::client::{Kind, Outcome, Ticket};
+use r2p2::client::{Class, Outcome, Ticket};
 use rand::Rng;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom;
@@ -98,7 +98,7 @@ impl Starts {
         (config.node.durable, config.operators, config.waits_for_init) = (self.is_durable, 1, true);
         (config.unicast, config.loopback) = (options.network.unicast, false);
         config.node.mode = if options.cluster.mode == Mode::Raft { Mode::Raft } else { Mode::Hovercraft };
-        (config.client.needs_cluster, config.client.give_up) = (true, Duration::from_secs(3600));
+        (config.client.needs_cluster, config.client.timeout) = (true, Duration::from_secs(3600));
         let (delay_max, knows_first_only) = (Duration::from_millis(40), rng.random());
         config.launch = Launch { delay_max, knows_first_only, crashes: self.crashes, ..Launch::default() };
         let (launch, network) = (config.launch, config.network);
@@ -273,7 +273,7 @@ impl Phase<'_> {
 
     fn write(&mut self) {
         self.value = self.value.map(|value| value + 1);
-        self.pending.push(self.world.client_mut(0).submit(Kind::Write, Request::Add(0, 1).encode()));
+        self.pending.push(self.world.client_mut(0).submit(Class::Write, Request::Add(0, 1).encode()));
     }
 
     /// Lets the node of a spare host join. A member may be down meanwhile, and so not learn of it.

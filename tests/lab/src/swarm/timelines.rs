@@ -18,7 +18,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hovercraft_admin::operator::{Copied, OperatorError};
 use hovercraft_core::admin::AdminCommand;
-use hovercraft_core::client::{Event, Kind, Ticket};
+use hovercraft_core::client::{Class, Event, Ticket};
 use hovercraft_core::service::encode;
 use hovercraft_core::snapshot::{Opened, SnapshotStore as _};
 use hovercraft_core::storage::StorageError;
@@ -112,7 +112,7 @@ impl Timelines {
         if options.cluster.mode == Mode::Raft {
             (config.node.mode, config.client.fan_out) = (Mode::Raft, Route::Sticky);
         }
-        (config.client.needs_cluster, config.client.give_up) = (true, UNLIMITED);
+        (config.client.needs_cluster, config.client.timeout) = (true, UNLIMITED);
         // Only a client that relies on its session learns of its end.
         config.client.session_expiry = Some(Duration::from_secs(60));
         config.client.bundle_max = options.clients.bundle_max();
@@ -316,7 +316,7 @@ impl<'a> Phase<'a> {
         let count = if self.world.config().client.bundle_max > 1 { self.rng.random_range(1..=3) } else { 1 };
         let writes = self.writes + 1..=self.writes + count;
         let tickets =
-            self.world.client_mut(client).submit_together(writes.clone().map(|write| (Kind::Write, encode(&write))));
+            self.world.client_mut(client).submit_together(writes.clone().map(|write| (Class::Write, encode(&write))));
         self.pending.extend(tickets.into_iter().map(|ticket| (client, ticket)).zip(writes));
         self.writes += count;
     }

@@ -8,9 +8,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use bytes::Bytes;
+use hovercraft_core::reasons::KEY_REUSED;
 use hovercraft_core::service::{
-    KEY_EXPIRY, KEY_REUSED, Message, Migration, Needs, Parallel, ParallelService, Parts, Valuewise, decode, encode,
-    with_key,
+    KEY_EXPIRY, Message, Migration, Needs, Parallel, ParallelService, Parts, Valuewise, decode, encode, with_key,
 };
 use hovercraft_core::table::Table;
 use hovercraft_core::{Class, ClientId, Context, QueryContext, Service, SessionEnd};
@@ -75,13 +75,14 @@ fn request<V: Version>(options: &Options, rng: &mut SmallRng, client: &mut Simul
 }
 
 /// Checks the writes that reuse an idempotency key. Returns a description of the first one that got
-/// neither the original reply nor the expected error.
+/// neither the original reply nor the expected refusal.
 ///
 /// The register number of such a write encodes the key and its owner. If `migrates`, the new
 /// version loses the cached replies of the old version.
 fn wrong_repetition(log: &Executed, migrates: bool) -> Option<String> {
     let mut known = BTreeMap::new();
-    for (request, context, answer) in log.writes().filter(|(.., answer)| !matches!(answer, CallResult::Refused(_))) {
+    let is_unknown = |answer: &CallResult| matches!(answer, CallResult::Refused(reason) if reason != KEY_REUSED);
+    for (request, context, answer) in log.writes().filter(|(.., answer)| !is_unknown(answer)) {
         // Each version encodes a request as the number of a variant and a target.
         let Ok((_, target, key)) = decode::<(u32, Target, String)>(request) else { continue };
         known.retain(|_, (_, first, _): &mut (_, QueryContext, _)| context.now().since(first.now()) < KEY_EXPIRY);
@@ -90,7 +91,7 @@ fn wrong_repetition(log: &Executed, migrates: bool) -> Option<String> {
             _ if first == context => matches!(answer, CallResult::Reply(_)),
             _ if migrates && first.version() != context.version() => matches!(answer, CallResult::Error(_)),
             _ if first_request == request => answer == first_reply,
-            _ => *answer == CallResult::Error(KEY_REUSED.into()),
+            _ => *answer == CallResult::Refused(KEY_REUSED.into()),
         };
         if !is_right {
             return Some(format!(

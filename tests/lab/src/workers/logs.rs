@@ -351,16 +351,16 @@ impl StateMachine for Eager {
         Machine::classify(request)
     }
 
-    fn begin(&mut self, context: &QueryContext, class: Class, _: &Bytes) -> bool {
+    fn begin(&mut self, _: &Bytes, context: &QueryContext, class: Class) -> bool {
         self.0.extend((class == Class::Write).then_some(context.index()));
         true
     }
 
-    fn apply(&mut self, context: &mut Context<'_>, _: &Bytes, _: &mut Reply) {
+    fn apply(&mut self, _: &Bytes, context: &mut Context<'_>, _: &mut Reply) {
         assert!(self.0.pop_front().is_none_or(|begun| begun == context.index()));
     }
 
-    fn query(&self, _: &QueryContext, _: &Bytes, _: &mut Reply) {}
+    fn query(&self, _: &Bytes, _: &QueryContext, _: &mut Reply) {}
 
     fn snapshot(&self) -> Vec<u8> {
         Vec::new()

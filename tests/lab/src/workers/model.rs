@@ -261,11 +261,11 @@ impl StateMachine for Timed {
         Class::Write
     }
 
-    fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
-        self.query(context, request, reply);
+    fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
+        self.query(request, context, reply);
     }
 
-    fn query(&self, context: &QueryContext, _: &Bytes, reply: &mut Reply) {
+    fn query(&self, _: &Bytes, context: &QueryContext, reply: &mut Reply) {
         reply.write(&context.index().to_be_bytes());
     }
 

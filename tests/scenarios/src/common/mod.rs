@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use hovercraft_core::node::Counters;
 use hovercraft_core::{LogIndex, Term, Timing};
-use r2p2::client::{Completion, Kind, Outcome, Ticket};
+use r2p2::client::{Class, Completion, Outcome, Ticket};
 use simulator::registers::{Request, decode_reply};
 use simulator::{Latency, Registers, World, WorldConfig};
 
@@ -64,13 +64,13 @@ pub(crate) fn jitter(micros: u64) -> Latency {
     Latency::jittered(Duration::from_micros(10), Duration::from_micros(micros))
 }
 
-pub(crate) fn kind_of(request: Request) -> Kind {
-    if matches!(request, Request::Get(_)) { Kind::Read } else { Kind::Write }
+pub(crate) fn class_of(request: Request) -> Class {
+    if matches!(request, Request::Get(_)) { Class::Read } else { Class::Write }
 }
 
 /// Submits an operation without waiting for its result.
 pub(crate) fn begin(world: &mut Cluster, client: usize, request: Request) -> Ticket {
-    world.client_mut(client).submit(kind_of(request), request.encode())
+    world.client_mut(client).submit(class_of(request), request.encode())
 }
 
 /// Runs one operation to its end and returns the value in the reply.

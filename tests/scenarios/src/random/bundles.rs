@@ -5,7 +5,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use r2p2::client::{Kind, Outcome, Ticket};
+use r2p2::client::{Class, Outcome, Ticket};
 use rand::Rng;
 
 use super::load::{CALLER, LOADER};
@@ -35,14 +35,14 @@ pub(super) fn own_fates(site: &mut Site) {
     let mut config = site.config(&[1, 3]);
     let limit = site.pick(&[40, 100, PACKET, PACKET]);
     // A client that does not know the limit pays two timeouts for each bundle, and those keep doubling.
-    let give_up = if limit < PACKET { TIMEOUT } else { site.between(200 * MS..=400 * MS) };
+    let timeout = if limit < PACKET { TIMEOUT } else { site.between(200 * MS..=400 * MS) };
     // The checkers of the clients see a missed deadline, and a copy of an operation that has ended.
-    (config.checks, config.client.give_up) = (true, give_up);
+    (config.checks, config.client.timeout) = (true, timeout);
     (config.client.bundle_max, config.client.direct_reads) = (site.pick(&[2, 4, 32]), site.rng().random());
     config.node.limits.request_max = limit;
     if limit == PACKET && site.rng().random() {
         // Only a timer that is later than some deadlines shows whose deadline a bundle has.
-        let (client, late) = (&mut config.client, give_up * 9 / 10);
+        let (client, late) = (&mut config.client, timeout * 9 / 10);
         (client.retransmit_initial, client.retransmit_min, client.retransmit_max) = (late, late, late);
     }
     let s = &mut site.start(config);
@@ -61,11 +61,11 @@ pub(super) fn own_fates(site: &mut Site) {
     }
 
     // A caller may have waited for a part of the time, which must not be before the start of its clock.
-    s.run_for(give_up / 2);
-    let (lost, outage) = (s.pick(&["request", "response"]), s.between(give_up / 8..=give_up * 5 / 4));
-    println!("each {lost} is lost for {outage:?}, and operations end after {give_up:?}");
+    s.run_for(timeout / 2);
+    let (lost, outage) = (s.pick(&["request", "response"]), s.between(timeout / 8..=timeout * 5 / 4));
+    println!("each {lost} is lost for {outage:?}, and operations end after {timeout:?}");
     let rule = s.lose(lost).which(|flight| [flight.from, flight.to].contains(&Party::Client(LOADER)));
-    let writes = submit_turn(s, &mut next, give_up * 2 / 5);
+    let writes = submit_turn(s, &mut next, timeout * 2 / 5);
     for &ticket in writes.keys() {
         if s.chance(0.15) {
             s.client_mut(LOADER).cancel(ticket);
@@ -92,7 +92,7 @@ fn submit_turn(s: &mut Scenario, next: &mut u64, waited_max: Duration) -> BTreeM
     let mut writes = BTreeMap::new();
     for register in registers {
         let waited = if s.chance(0.3) { s.between(Duration::ZERO..=waited_max) } else { Duration::ZERO };
-        let ticket = s.client_mut(LOADER).hand_in(waited, Kind::Write, Add(register, 1).encode());
+        let ticket = s.client_mut(LOADER).hand_in(waited, Class::Write, Add(register, 1).encode());
         writes.insert(ticket.expect("the client has no other operations"), register);
     }
     s.client_mut(LOADER).drive();
@@ -101,8 +101,8 @@ fn submit_turn(s: &mut Scenario, next: &mut u64, waited_max: Duration) -> BTreeM
 
 /// Waits for the end of these writes, and returns the outcome for each register.
 fn outcomes(s: &mut Scenario, writes: BTreeMap<Ticket, u64>) -> Vec<(u64, Outcome)> {
-    let give_up = s.config().client.give_up;
-    s.within(give_up + MS, "a burst has ended", |world| world.client(LOADER).outstanding() == 0);
+    let timeout = s.config().client.timeout;
+    s.within(timeout + MS, "a burst has ended", |world| world.client(LOADER).outstanding() == 0);
     s.client_mut(LOADER).take_completions().into_iter().map(|(_, end)| (writes[&end.ticket], end.outcome)).collect()
 }
 

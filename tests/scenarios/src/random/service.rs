@@ -86,10 +86,10 @@ impl<const VERSION: u32> StateMachine for Service<VERSION> {
         Registers::classify(request)
     }
 
-    fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
+    fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
         let me = 1 << self.id;
         if self.doomed.fetch_and(!me, Relaxed) & me != 0 {
-            self.registers.apply(context, &Add(FRAGILE, self.id.into()).encode(), &mut Reply::new(8));
+            self.registers.apply(&Add(FRAGILE, self.id.into()).encode(), context, &mut Reply::new(8));
         }
         let executed = match Request::decode(request) {
             Some(Add(FRAGILE, amount)) => Add(FRAGILE, amount + self.surplus).encode(),
@@ -108,11 +108,11 @@ impl<const VERSION: u32> StateMachine for Service<VERSION> {
             }
             _ => request.clone(),
         };
-        self.registers.apply(context, &executed, reply);
+        self.registers.apply(&executed, context, reply);
     }
 
-    fn query(&self, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
-        self.registers.query(context, request, reply);
+    fn query(&self, request: &Bytes, context: &QueryContext, reply: &mut Reply) {
+        self.registers.query(request, context, reply);
     }
 
     fn timer(&mut self, _: u64, context: &mut Context<'_>) {

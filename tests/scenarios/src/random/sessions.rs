@@ -38,7 +38,7 @@ pub(super) fn living_client(site: &mut Site) {
     let trouble = site.in_turn(&[DeafLeader, DeafToGateway, PausedServices]);
     let (mut config, expiry) = (site.config(&[3]), site.between(300 * MS..=400 * MS));
     (config.node.timing.tick, config.node.limits.replier_queue_max) = (4 * TICK, 1);
-    (config.client.session_expiry, config.client.give_up) = (Some(expiry), 3 * expiry);
+    (config.client.session_expiry, config.client.timeout) = (Some(expiry), 3 * expiry);
     match trouble {
         // A client has such timeouts after replies that took this long.
         DeafLeader => (config.client.retransmit_min, config.client.retransmit_max) = (expiry, 2 * expiry),
@@ -93,20 +93,20 @@ pub(super) fn dead_client(site: &mut Site) {
 /// missed them. No node works for these operations afterwards.
 pub(super) fn deadlines(site: &mut Site) {
     // A follower sends its first ForwardIds message after 25 ms.
-    let (mut config, give_up) = (site.config(&[3, 5]), site.between(5 * MS..=20 * MS));
-    (config.client.give_up, config.node.limits.window_entries_max) = (give_up, site.pick(&[1, 2]));
+    let (mut config, timeout) = (site.config(&[3, 5]), site.between(5 * MS..=20 * MS));
+    (config.client.timeout, config.node.limits.window_entries_max) = (timeout, site.pick(&[1, 2]));
     let s = &mut site.start(config);
     let (leader, count) = (s.first_leader(), s.rng().random_range(4..=8));
     s.run_for(2 * TICK);
     if s.chance(0.5) {
-        println!("the leader misses {count} operations of {give_up:?}");
+        println!("the leader misses {count} operations of {timeout:?}");
         s.lose("request").to(leader);
     } else {
-        println!("slow services delay {count} operations of {give_up:?}");
-        s.all().into_iter().for_each(|id| s.host_mut(id).settings_mut().service_time = 3 * give_up);
+        println!("slow services delay {count} operations of {timeout:?}");
+        s.all().into_iter().for_each(|id| s.host_mut(id).settings_mut().service_time = 3 * timeout);
     }
     burst(s, count);
-    s.run_for(give_up + MS);
+    s.run_for(timeout + MS);
     let (ordered, forward_ids) = (s.counters(leader).requests_ordered, s.watch("forward_ids"));
     s.run_for(30 * TICK);
     let late = s.counters(leader).requests_ordered - ordered;

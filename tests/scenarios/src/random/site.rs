@@ -58,7 +58,7 @@ impl Site {
         let mut config = WorldConfig::new(self.rng.random(), self.pick(sizes));
         config.checks = false;
         (config.clients, config.loopback, config.network.in_order) = (2, false, true);
-        (config.node.durable, config.client.give_up) = (self.rng.random_bool(0.2), 100 * SECOND);
+        (config.node.durable, config.client.timeout) = (self.rng.random_bool(0.2), 100 * SECOND);
         config
     }
 
@@ -68,7 +68,7 @@ impl Site {
         let mut config = self.config(sizes);
         let (client, never) = (&mut config.client, 3_600 * SECOND);
         (client.retransmit_initial, client.retransmit_min, client.retransmit_max) = (never, never, never);
-        (client.give_up, client.session_idle, client.congestion_control) = (4 * never, 4 * never, false);
+        (client.timeout, client.session_idle, client.congestion_control) = (4 * never, 4 * never, false);
         config
     }
 

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use r2p2::client::Kind;
+use r2p2::client::Class;
 use r2p2::server::Via;
 use rand::Rng;
 
@@ -87,7 +87,7 @@ pub(super) fn torn_requests(site: &mut Site) {
     s.lose("request").to(leader).every(4);
     s.lose("ack");
     for _ in 0..50 {
-        s.client_mut(LOADER).submit(Kind::Write, body.clone());
+        s.client_mut(LOADER).submit(Class::Write, body.clone());
         s.run_for(2 * TICK);
     }
     s.run_for(window);

@@ -12,7 +12,7 @@ use hovercraft_core::config::Mode;
 use hovercraft_core::service::BoxError;
 use hovercraft_core::{Class, Context, QueryContext, Reply, StateMachine};
 use prerequisites::sample;
-use r2p2::client::{Kind, Outcome, Ticket};
+use r2p2::client::{Outcome, Ticket};
 use r2p2::wire::{Extensions, Header, MessageType, Policy, Session};
 use r2p2::{Address, MessageHead};
 use rand::rngs::SmallRng;
@@ -160,7 +160,7 @@ fn an_executed_sessionless_request_is_never_reported_as_not_executed() {
     config.client.sessions = false;
     let mut world: World = World::new(config, Verbose::default);
     world.elect();
-    world.client_mut(0).submit(Kind::Write, &b"x"[..]);
+    world.client_mut(0).submit(Class::Write, &b"x"[..]);
     world.run_for(SECOND);
     let executed = world.service::<Verbose>(1).0;
     let completions = world.client_mut(0).take_completions();
@@ -181,11 +181,11 @@ impl StateMachine for Verbose {
     fn classify(_: &[u8]) -> Class {
         Class::Write
     }
-    fn apply(&mut self, _: &mut Context<'_>, _: &Bytes, reply: &mut Reply) {
+    fn apply(&mut self, _: &Bytes, _: &mut Context<'_>, reply: &mut Reply) {
         self.0 += 1;
         reply.write(&[0; 70_000]);
     }
-    fn query(&self, _: &QueryContext, _: &Bytes, _: &mut Reply) {}
+    fn query(&self, _: &Bytes, _: &QueryContext, _: &mut Reply) {}
     fn snapshot(&self) -> Vec<u8> {
         Vec::new()
     }

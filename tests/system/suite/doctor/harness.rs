@@ -14,7 +14,7 @@ use hovercraft_config::{ClusterConfig, Durability, Threads};
 use hovercraft_control::node::RunningNode;
 use hovercraft_core::service::BoxError;
 use hovercraft_kv::Request;
-use hovercraft_runtime::client::{Kind, PipelinedClient};
+use hovercraft_runtime::client::PipelinedClient;
 use serde_json::Value;
 use system_tests::nodes::Nodes;
 use system_tests::{fresh_directory, local_config, run, until};
@@ -73,7 +73,7 @@ impl MonitoredCluster {
                     Err(RecvTimeoutError::Disconnected) => return,
                     changed => in_flight = changed.unwrap_or(in_flight),
                 }
-                while client.outstanding() < in_flight && client.submit(Kind::Write, &request).is_ok() {}
+                while client.outstanding() < in_flight && client.submit(&request).is_ok() {}
                 client.poll().expect("the socket works");
             }
         });
@@ -168,7 +168,7 @@ impl StateMachine for FaultyService {
     }
 
     #[expect(clippy::disallowed_methods, reason = "a slow service that leaves the processors to other tests")]
-    fn apply(&mut self, _: &mut Context<'_>, _: &Bytes, _: &mut Reply) {
+    fn apply(&mut self, _: &Bytes, _: &mut Context<'_>, _: &mut Reply) {
         self.count += 1;
         let fault = *self.fault.lock().unwrap();
         match fault {
@@ -179,7 +179,7 @@ impl StateMachine for FaultyService {
         }
     }
 
-    fn query(&self, _: &QueryContext, _: &Bytes, _: &mut Reply) {}
+    fn query(&self, _: &Bytes, _: &QueryContext, _: &mut Reply) {}
 
     fn state_hash(&self) -> Option<u64> {
         Some(self.count)

@@ -26,7 +26,7 @@ pub enum Route {
 /// On whose behalf a client sends requests: its own program, one external caller, or many unrelated
 /// callers. This matters because the replicated service identifies callers by session. Callers that
 /// share a session visible to the service also share their locks and messages.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
 #[non_exhaustive]
 pub enum ActsFor {
     /// The client acts only for the program in which it runs. When its session has ended, the next
@@ -99,7 +99,7 @@ pub struct ClientConfig {
     /// [`BUNDLE_MAX`]). More than 1 requires servers that support bundles (protocol.md §3.8).
     pub bundle_max: usize,
     /// R2P2 routing policy in the headers of requests. With `None`, the operation's
-    /// [`Kind`](super::Kind) selects `Replicated` or `ReplicatedNoSideEffects`. For a
+    /// [`Class`](super::Class) selects `Replicated` or `ReplicatedNoSideEffects`. For a
     /// load-balancing router, set `Some(Policy::LoadBalanced)`.
     ///
     /// With `Fixed`, every read bypasses the replicated log. As a consequence, a read that the
@@ -113,7 +113,7 @@ pub struct ClientConfig {
     /// Upper bound on the retransmission timeout (at most 1 h). Jitter adds up to a quarter of it.
     pub retransmit_max: Duration,
     /// Time after the submission at which an operation is given up, whether it was sent or not.
-    pub give_up: Duration,
+    pub timeout: Duration,
     /// Whether the client delays operations while the servers or the network are congested
     /// (protocol.md §9). It has an effect only with sessions. Set `false` only to test how servers
     /// cope with a flood.
@@ -203,7 +203,7 @@ impl Default for ClientConfig {
             retransmit_initial: Duration::from_millis(20),
             retransmit_min: Duration::from_millis(5),
             retransmit_max: Duration::from_millis(500),
-            give_up: Duration::from_secs(10),
+            timeout: Duration::from_secs(10),
             congestion_control: true,
             rid_count: RIDS,
             updates_after: 0,

@@ -7,7 +7,7 @@ use std::time::Duration;
 use super::config::ClientConfig;
 use super::congestion::{Congestion, Length};
 use super::context::Context;
-use super::outcome::{Kind, NotExecuted, Ticket};
+use super::outcome::{Class, NotExecuted, Ticket};
 use super::request::Operation;
 use super::sender::Sender;
 use crate::Instant;
@@ -26,9 +26,9 @@ const OVERLOAD_LASTS: Duration = PAUSE_MAX.saturating_mul(2);
 #[derive(Debug, Default)]
 pub(crate) struct Held {
     /// Two queues of unsent operations, for single-packet and multi-packet requests ([`Length`]),
-    /// each in the order of submission. Each operation has its kind and the time at which its timer
+    /// each in the order of submission. Each operation has its class and the time at which its timer
     /// fires.
-    queues: [VecDeque<(Kind, Operation, Instant)>; 2],
+    queues: [VecDeque<(Class, Operation, Instant)>; 2],
     /// For each operation that the client has not sent yet, the time at which its timer fires, and
     /// its ticket. The earliest is first.
     timers: VecDeque<(Instant, Ticket)>,
@@ -47,10 +47,10 @@ impl Held {
     /// Queues a newly submitted operation that cannot be sent yet. `length` selects the queue for
     /// single-packet or for multi-packet requests. Sets a timer for the operation, halfway between
     /// its submission and its deadline.
-    pub(crate) fn push(&mut self, length: Length, kind: Kind, operation: Operation) {
+    pub(crate) fn push(&mut self, length: Length, class: Class, operation: Operation) {
         let wake = operation.half_time();
         self.arm((wake, operation.ticket));
-        self.queues[length as usize].push_back((kind, operation, wake));
+        self.queues[length as usize].push_back((class, operation, wake));
     }
 
     /// Returns the ticket of the unsent operation that was submitted first.
@@ -59,8 +59,8 @@ impl Held {
     }
 
     /// Returns the oldest unsent operation of this length class: single-packet or multi-packet.
-    fn oldest_of(&self, length: Length) -> Option<(Kind, &Operation)> {
-        self.queues[length as usize].front().map(|(kind, operation, _)| (*kind, operation))
+    fn oldest_of(&self, length: Length) -> Option<(Class, &Operation)> {
+        self.queues[length as usize].front().map(|(class, operation, _)| (*class, operation))
     }
 
     /// Returns the next unsent operation for which the congestion windows have room. That is the
@@ -68,9 +68,9 @@ impl Held {
     #[inline]
     pub(crate) fn choose_next(&mut self, now: Instant, sender: &mut Sender, config: &ClientConfig) -> Option<Ticket> {
         let [short, long] = [Length::Short, Length::Long].map(|length| {
-            let (kind, operation) = self.oldest_of(length)?;
+            let (class, operation) = self.oldest_of(length)?;
             let len = operation.body.len();
-            sender.admits(now, kind, length, len, config).then_some((operation.ticket, len))
+            sender.admits(now, class, length, len, config).then_some((operation.ticket, len))
         });
         let Some((long, len)) = long else { return short.map(|(short, _)| short) };
         match short {
@@ -125,7 +125,7 @@ impl Held {
     ) -> Option<(Ticket, NotExecuted)> {
         loop {
             let (_, operation) = self.next_timer().filter(|(at, _)| *at <= now)?;
-            let since = operation.submitted - cx.config.give_up;
+            let since = operation.submitted - cx.config.timeout;
             let is_early = now < operation.deadline;
             let reason = match congestion.is_enabled() {
                 _ if !is_early => NotExecuted::NeverSent,
@@ -158,11 +158,11 @@ impl Held {
     }
 
     /// Removes and returns the unsent operation with this ticket, and cancels its timer.
-    pub(crate) fn remove(&mut self, ticket: Ticket) -> Option<(Kind, Operation)> {
+    pub(crate) fn remove(&mut self, ticket: Ticket) -> Option<(Class, Operation)> {
         let (length, at) = self.locate(ticket)?;
-        let (kind, operation, wake) = self.queues[length].remove(at)?;
+        let (class, operation, wake) = self.queues[length].remove(at)?;
         self.timers.remove(search(&self.timers, |timer| *timer, (wake, ticket))?);
-        Some((kind, operation))
+        Some((class, operation))
     }
 
     /// Checks that `timers` is sorted, and has exactly one entry for each unsent operation. Also
@@ -204,7 +204,7 @@ pub(crate) fn is_overloaded(
     config: &ClientConfig,
 ) -> bool {
     congestion.saw_overload(since.min(now - OVERLOAD_LASTS))
-        || answered.is_some_and(|at| now.since(at) < config.give_up / 4)
+        || answered.is_some_and(|at| now.since(at) < config.timeout / 4)
 }
 
 /// Returns the position of `wanted` in a queue that is sorted by `key`. It usually is the first.
@@ -220,7 +220,7 @@ mod tests {
     fn operations_leave_by_ticket_and_their_timers_fire_by_age() {
         let (mut held, at) = (Held::default(), Instant::from_nanos);
         for (ticket, since, length) in [(1, 20, Length::Long), (2, 30, Length::Short), (3, 10, Length::Short)] {
-            held.push(length, Kind::Write, Operation::new(Ticket(ticket), "".into(), at(since), at(since + 100)));
+            held.push(length, Class::Write, Operation::new(Ticket(ticket), "".into(), at(since), at(since + 100)));
         }
         let next = |held: &Held| held.next_timer().map(|(wake, of)| (wake.as_nanos(), of.ticket.0));
         assert_eq!((held.oldest(), next(&held)), (Some(Ticket(1)), Some((60, 3))));

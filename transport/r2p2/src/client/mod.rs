@@ -42,8 +42,8 @@ use crate::{Address, Instant};
 
 pub use config::{ActsFor, ClientConfig, Delivery, Probing, Route};
 pub use counters::ClientCounters;
-pub use outcome::{ClientOutput, Completion, KeyRefusal, Kind, NotExecuted, Outcome, SubmitError, Target, Ticket};
-pub use receiver::NewestEpoch;
+pub use outcome::{Class, ClientOutput, Completion, KeyRefusal, NotExecuted, Outcome, SubmitError, Target, Ticket};
+pub use receiver::{NewestEntry, NewestEpoch};
 pub use session::Event;
 
 use congestion::Length;
@@ -64,7 +64,7 @@ use session::{Current, Fate, Sessions};
 /// must not run backwards. After a pause, pass in the waiting datagrams before calling
 /// `handle_timeout`. Otherwise the client gives up operations whose replies have arrived.
 ///
-/// Every ticket gets exactly one [`Completion`], at most `give_up` after its submission.
+/// Every ticket gets exactly one [`Completion`], at most `timeout` after its submission.
 ///
 /// # With sessions
 ///
@@ -87,7 +87,7 @@ use session::{Current, Fate, Sessions};
 /// # Overload
 ///
 /// The client holds operations while the servers or the network have a standing queue (protocol.md
-/// §9). Short ones then pass long ones. An operation that was held for half of `give_up` ends as
+/// §9). Short ones then pass long ones. An operation that was held for half of `timeout` ends as
 /// [`NotExecuted::Overloaded`]. Session updates and admin requests are never held. Of a long reply the
 /// client pulls as many packets as the network has room for (protocol.md §3.2).
 ///
@@ -108,12 +108,12 @@ use session::{Current, Fate, Sessions};
 /// # Example
 ///
 /// ```
-/// use r2p2::client::{Client, ClientConfig, ClientOutput, Kind, Target};
+/// use r2p2::client::{Client, ClientConfig, ClientOutput, Class, Target};
 /// use r2p2::Instant;
 ///
 /// let mut client = Client::new(ClientConfig { sessions: false, ..ClientConfig::default() }, 42);
 /// let now = Instant::ZERO;
-/// client.submit(now, Kind::Write, "increment".into()).unwrap();
+/// client.submit(now, Class::Write, "increment".into()).unwrap();
 /// let ClientOutput::Transmit { target: Target::Group, packet } = client.poll_output(now) else { panic!() };
 /// assert!(packet.ends_with(b"increment"));
 /// let ClientOutput::Timeout(at, "give up operation") = client.poll_output(now) else { panic!() };
@@ -158,8 +158,8 @@ impl Client {
     /// [`SubmitError::TooLarge`] if the body is longer than `request_max`. [`SubmitError::Full`] if
     /// `held_max` operations are held, or if the caller has not taken `outstanding_max + held_max`
     /// completions.
-    pub fn submit(&mut self, now: Instant, kind: Kind, body: Bytes) -> Result<Ticket, SubmitError> {
-        self.submit_since(now, now, kind, body)
+    pub fn submit(&mut self, now: Instant, class: Class, body: Bytes) -> Result<Ticket, SubmitError> {
+        self.submit_since(now, now, class, body)
     }
 
     /// Like [`submit`](Self::submit), for an operation that the caller has been waiting to submit
@@ -173,7 +173,7 @@ impl Client {
         &mut self,
         now: Instant,
         since: Instant,
-        kind: Kind,
+        class: Class,
         body: Bytes,
     ) -> Result<Ticket, SubmitError> {
         self.check_size(&body)?;
@@ -183,20 +183,20 @@ impl Client {
         }
 
         let length = Length::of(body.len(), &self.cx.config);
-        let is_old = since < now && now.since(since) >= self.cx.config.give_up / 2;
+        let is_old = since < now && now.since(since) >= self.cx.config.timeout / 2;
         let is_next = !is_old && self.held.len() == 0 && self.prepare_to_send(now);
-        let is_admitted = is_next && self.sender.admits(now, kind, length, body.len(), &self.cx.config);
+        let is_admitted = is_next && self.sender.admits(now, class, length, body.len(), &self.cx.config);
         if is_next {
             self.held.set_held_back(!is_admitted);
         }
 
         self.cx.counters.submitted += 1;
-        let operation = self.cx.new_operation(body, since, since + self.cx.config.give_up);
+        let operation = self.cx.new_operation(body, since, since + self.cx.config.timeout);
         let ticket = operation.ticket;
         if is_admitted {
-            self.sender.send_operation(now, kind, operation, &mut self.sessions, &mut self.cx);
+            self.sender.send_operation(now, class, operation, &mut self.sessions, &mut self.cx);
         } else {
-            self.held.push(length, kind, operation);
+            self.held.push(length, class, operation);
         }
 
         if is_old {
@@ -229,8 +229,8 @@ impl Client {
 
         self.cx.counters.submitted += 1;
         let role = Role::Admin { node, nonce: self.cx.nonces.take() };
-        let operation = self.cx.new_operation(body, now, now + self.cx.config.give_up);
-        Ok(self.sender.send_alone(now, role, Kind::Read, operation, &self.sessions, &mut self.cx).ticket())
+        let operation = self.cx.new_operation(body, now, now + self.cx.config.timeout);
+        Ok(self.sender.send_alone(now, role, Class::Read, operation, &self.sessions, &mut self.cx).ticket())
     }
 
     /// Cancels an operation. Its outcome is `Unknown`, or `NotExecuted(NeverSent)` if it had not
@@ -331,7 +331,7 @@ impl Client {
     }
 
     /// Ends the session, if there is one. [`Event::SessionEnded`] follows when the servers know it,
-    /// or after `give_up`. Operations in flight may end as [`Outcome::Expired`]. The next operation
+    /// or after `timeout`. Operations in flight may end as [`Outcome::Expired`]. The next operation
     /// opens another session, except with `ActsFor::OneCaller`.
     pub fn close(&mut self, now: Instant) {
         self.end_session(now, Fate::Closed);
@@ -530,6 +530,12 @@ impl Client {
         self.receiver.newest_epoch()
     }
 
+    /// Returns the highest log index that a reply to an operation in a session has named. After the
+    /// cluster was replaced, this is an entry of the former one until the new one has replied.
+    pub const fn newest_entry(&self) -> NewestEntry {
+        self.receiver.newest_entry()
+    }
+
     /// Returns since when the client has been waiting for any reply, or `None` if it waits for
     /// none. Admin requests do not count.
     pub fn silent_since(&self) -> Option<Instant> {
@@ -631,11 +637,11 @@ impl Client {
         self.held.set_held_back(false);
         while self.held.len() > 0 && self.prepare_to_send(now) {
             let next = self.held.choose_next(now, &mut self.sender, &self.cx.config);
-            let Some((kind, operation)) = next.and_then(|ticket| self.held.remove(ticket)) else {
+            let Some((class, operation)) = next.and_then(|ticket| self.held.remove(ticket)) else {
                 self.held.set_held_back(true);
                 return;
             };
-            self.sender.send_operation(now, kind, operation, &mut self.sessions, &mut self.cx);
+            self.sender.send_operation(now, class, operation, &mut self.sessions, &mut self.cx);
         }
     }
 
@@ -695,7 +701,7 @@ impl Client {
         let role = Role::Open { nonce: self.cx.rng.random::<u64>() ^ self.cx.config.nonce_seed.unwrap_or(0) };
         // The request ends when no held operation needs the session any longer; see `end_held`.
         let operation = self.cx.new_operation(self.cx.config.client_hello.clone(), now, Instant::FAR_FUTURE);
-        let id = self.sender.send_alone(now, role, Kind::Write, operation, &self.sessions, &mut self.cx);
+        let id = self.sender.send_alone(now, role, Class::Write, operation, &self.sessions, &mut self.cx);
         self.sessions.table.requested(id);
     }
 
@@ -725,9 +731,9 @@ impl Client {
 
     fn send_update(&mut self, now: Instant, client: u64, fate: Fate) {
         let (role, body) = self.sessions.updates.compose(client, self.cx.nonces.take_update(), fate);
-        let operation = self.cx.new_operation(body, now, now + self.cx.config.give_up);
+        let operation = self.cx.new_operation(body, now, now + self.cx.config.timeout);
         self.cx.counters.session_updates += 1;
-        let id = self.sender.send_alone(now, role, Kind::Write, operation, &self.sessions, &mut self.cx);
+        let id = self.sender.send_alone(now, role, Class::Write, operation, &self.sessions, &mut self.cx);
         self.sessions.updates.sent(now, id, fate);
     }
 

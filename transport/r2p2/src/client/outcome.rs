@@ -6,23 +6,24 @@ use thiserror::Error;
 use crate::wire::{Policy, ReplyStatus};
 use crate::{Address, Instant};
 
-/// Identifies one submitted operation until its [`Completion`]. Tickets increase but may skip
+/// Identifies one submitted operation until its completion. Tickets increase but may skip
 /// numbers, because the client also uses them for its internal requests.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Ticket(pub u64);
 
-/// Whether the application expects an operation to have side effects. It sets the `policy` field of
-/// the request's header, and affects how the client routes and bundles the operation. The service
-/// itself decides from the request's body whether it is a read or a write (protocol.md §6.3).
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Kind {
-    /// The operation has no side effects.
+/// Whether a request can change the state of the service.
+///
+/// The service decides this from the request alone. A client uses the class only to route and bundle
+/// the request, so a wrong class in a client costs time but is never unsafe.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub enum Class {
+    /// The request changes nothing. One node executes it, with `query`.
     Read,
-    /// The operation may change state.
+    /// The request may change the state. Every node executes it, with `apply`.
     Write,
 }
 
-impl Kind {
+impl Class {
     pub(super) const fn policy(self) -> Policy {
         match self {
             Self::Read => Policy::ReplicatedNoSideEffects,
@@ -52,12 +53,10 @@ pub enum Target {
 /// | `ReplyGone` | yes, exactly once, but the reply is lost |
 /// | `NotExecuted`, `TooLarge` | no |
 /// | `Unknown`, `Expired`, `ClusterReplaced` | unknown; a new submission may execute it again |
-///
-/// `R` is the type of the reply. This client returns bytes, and layers above it may decode them.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Outcome<R = Bytes> {
+pub enum Outcome {
     /// The operation was executed. Contains the reply.
-    Ok(R),
+    Ok(Bytes),
     /// The operation was not executed and never will be.
     NotExecuted(NotExecuted),
     /// The operation was given up: by timeout, by `cancel`, or because the client's key was refused
@@ -111,26 +110,8 @@ fn stated_limit(body: &[u8]) -> Option<usize> {
     Some(usize::try_from(limit).unwrap_or(usize::MAX))
 }
 
-impl<R> Outcome<R> {
-    /// Applies `f` to the reply of an `Ok` outcome, and returns the resulting outcome. Other
-    /// outcomes stay as they are.
-    pub fn and_then<T>(self, f: impl FnOnce(R) -> Outcome<T>) -> Outcome<T> {
-        match self {
-            Self::Ok(reply) => f(reply),
-            Self::NotExecuted(reason) => Outcome::NotExecuted(reason),
-            Self::Unknown => Outcome::Unknown,
-            Self::Expired => Outcome::Expired,
-            Self::ClusterReplaced => Outcome::ClusterReplaced,
-            Self::TooLarge { limit } => Outcome::TooLarge { limit },
-            Self::ReplyGone => Outcome::ReplyGone,
-            Self::ServiceError(message) => Outcome::ServiceError(message),
-        }
-    }
-}
-
 /// Reason why an operation was certainly not executed.
 #[derive(Clone, PartialEq, Eq, Debug)]
-#[non_exhaustive]
 pub enum NotExecuted {
     /// The request was sent only once, and a server or gateway refused it with a DROP packet. This
     /// happens only without a session, because a client with a session retries after a DROP.
@@ -148,7 +129,7 @@ pub enum NotExecuted {
 }
 
 /// Reason why the servers refuse the key of a client. The message says what to do.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Error)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Error)]
 #[non_exhaustive]
 pub enum KeyRefusal {
     /// The key with which this client authenticates itself has expired.
@@ -161,12 +142,13 @@ pub enum KeyRefusal {
 
 /// End of an operation. Every ticket gets exactly one.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Completion<R = Bytes> {
+pub struct Completion {
     /// Ticket that `submit` returned.
     pub ticket: Ticket,
     /// Result of the operation.
-    pub outcome: Outcome<R>,
-    /// Index of the log entry in which the operation was executed, if the server stated it.
+    pub outcome: Outcome,
+    /// Index of the log entry in which the operation was executed, if the server stated it. With
+    /// [`Outcome::ReplyGone`] it may be that of a later entry.
     pub entry_index: Option<u64>,
     /// Node that answered, or `None` without a reply.
     pub from: Option<Address>,

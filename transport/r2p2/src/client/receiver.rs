@@ -26,10 +26,20 @@ pub struct NewestEpoch {
     pub at: Instant,
 }
 
+/// The highest log index that a reply to an operation has named.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct NewestEntry {
+    /// Id of the cluster that has sent the reply, or 0 before the first reply.
+    pub cluster: u64,
+    /// Index in the log of that cluster.
+    pub index: u64,
+}
+
 /// Processes responses, and remembers what they have said about the cluster.
 #[derive(Debug, Default)]
 pub(crate) struct Receiver {
     newest: Option<NewestEpoch>,
+    newest_entry: NewestEntry,
     /// Why the servers refuse the client's key, until they answer an operation again.
     refusal: Option<KeyRefusal>,
     /// Body of the reply that opened the last session. It is usually empty; otherwise it says in
@@ -97,6 +107,10 @@ impl Receiver {
 
     pub(crate) const fn newest_epoch(&self) -> Option<NewestEpoch> {
         self.newest
+    }
+
+    pub(crate) const fn newest_entry(&self) -> NewestEntry {
+        self.newest_entry
     }
 
     pub(crate) const fn forget_epoch(&mut self) {
@@ -234,6 +248,14 @@ impl Receiver {
         }
     }
 
+    /// Raises the newest entry. A cluster that has replaced another one may be at a lower index.
+    #[inline]
+    fn note_entry(&mut self, cluster: u64, index: u64) {
+        if index > self.newest_entry.index || cluster != self.newest_entry.cluster {
+            self.newest_entry = NewestEntry { cluster, index };
+        }
+    }
+
     /// Completes the operations of request `id` that a response has answered. Each call of `next`
     /// returns one operation's position in the request, with the status and the body of its reply.
     #[inline]
@@ -279,6 +301,9 @@ impl Receiver {
             }
             Role::Session { client, .. } => {
                 self.answered = Some(now);
+                if let Some(index) = entry_index {
+                    self.note_entry(cx.cluster, index);
+                }
                 // The reply to a direct read may arrive after its retransmission to all nodes.
                 if let Some(seq) = ordered.filter(|_| !guard!("client-direct-read-not-ordered", was_direct)) {
                     sessions.table.ordered(client, seq, sent);

@@ -2,11 +2,12 @@
 
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use hovercraft_config::keys::KeySource;
 use hovercraft_config::{ClusterConfig, Durability};
 use hovercraft_control::node::{self, RestoreNodeError, StoredState};
-use hovercraft_core::NodeId;
+use hovercraft_core::{NodeId, UnixTime};
 use hovercraft_runtime::storage::backups::{self, Backup};
 use hovercraft_runtime::storage::files;
 use hovercraft_runtime::storage::snapshot_store::FileSnapshotStore;
@@ -171,15 +172,7 @@ fn describe(backup: &Backup) -> String {
 
 /// Formats a time in microseconds since 1970 as an RFC 3339 timestamp in UTC.
 fn utc(micros: u64) -> String {
-    let seconds = (micros / 1_000_000) as libc::time_t;
-    // SAFETY: all zeros are a valid `tm`, and both pointers are valid during the call.
-    let at = unsafe {
-        let mut at: libc::tm = std::mem::zeroed();
-        libc::gmtime_r(&raw const seconds, &raw mut at);
-        at
-    };
-    let (year, month) = (at.tm_year + 1900, at.tm_mon + 1);
-    format!("{year}-{month:02}-{:02}T{:02}:{:02}:{:02}Z", at.tm_mday, at.tm_hour, at.tm_min, at.tm_sec)
+    (UnixTime::EPOCH + Duration::from_secs(micros / 1_000_000)).to_string()
 }
 
 #[cfg(test)]

@@ -73,7 +73,7 @@ pub(crate) fn measure(
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
-    use hovercraft_runtime::client::Kind;
+    use hovercraft_runtime::client::Class;
 
     use super::*;
 
@@ -82,7 +82,7 @@ mod tests {
     }
 
     fn done(history: &mut ClientHistory, from: u64, to: u64) {
-        let ticket = history.call(1, at(from), (Kind::Write, Bytes::new()));
+        let ticket = history.call(1, at(from), (Class::Write, Bytes::new()));
         history.ret(ticket, at(to), Bytes::new());
     }
 
@@ -94,7 +94,7 @@ mod tests {
         done(&mut history, 15, 24); // In flight during the kill.
         done(&mut history, 22, 118);
         done(&mut history, 23, 120);
-        history.call(1, at(30), (Kind::Write, Bytes::new()));
+        history.call(1, at(30), (Class::Write, Bytes::new()));
         done(&mut history, 300, 310); // After the load, so not measured.
         let measures = measure(&history, at(0), at(200), at(20), at(21));
         assert_eq!(measures.failover, Some(Duration::from_millis(100)));

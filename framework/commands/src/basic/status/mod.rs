@@ -105,7 +105,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
 
 /// Asks the nodes and the network roles at the same time, so that they share the time limit.
 fn ask(config: &ClusterConfig, timeout: Duration) -> (Survey, Vec<RoleReply>) {
-    let options = &ClientOptions { give_up: timeout, ..config.client_options() };
+    let options = &ClientOptions { timeout, ..config.client_options() };
     thread::scope(|scope| {
         let ask_role =
             |(name, address)| scope.spawn(move || RoleReply { name, status: admin::role_status(options, address) });

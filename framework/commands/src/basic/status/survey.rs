@@ -282,14 +282,14 @@ fn ask(options: &ClientOptions, id: NodeId, address: Address) -> NodeReply {
         Err(error) => return failed(NoStatus::Denied(error.to_string()), None),
     };
 
-    match operator.status(address, options.give_up) {
+    match operator.status(address, options.timeout) {
         Ok(report) => {
-            let members = operator.members_of(address, options.give_up).ok();
+            let members = operator.members_of(address, options.timeout).ok();
             NodeReply { id: NodeId(report.node as u16), address, status: Ok(report), members }
         }
         // Every valid key may ask for the members.
         Err(OperatorError::Forbidden(error)) => {
-            failed(NoStatus::Denied(error), operator.members_of(address, options.give_up).ok())
+            failed(NoStatus::Denied(error), operator.members_of(address, options.timeout).ok())
         }
         Err(error) => failed(NoStatus::Unreachable(error.to_string()), None),
     }

@@ -51,7 +51,7 @@ impl Bench {
 
     /// Returns the deadline for a wait that starts now. A datagram or wake-up that has not arrived
     /// by then counts as lost.
-    pub(super) fn give_up(&self) -> Instant {
+    pub(super) fn deadline(&self) -> Instant {
         self.now() + self.timeout
     }
 
@@ -105,17 +105,17 @@ impl Bench {
 
     /// Waits until a socket is readable.
     pub(super) fn wait_readable(&self, datapath: &mut dyn Datapath) {
-        let give_up = self.give_up();
-        let wake = wait_unwoken(datapath, give_up);
+        let deadline = self.deadline();
+        let wake = wait_unwoken(datapath, deadline);
         assert_eq!(wake, Wake::Readable, "a datagram was sent, so the wait has to report a readable socket");
     }
 
     /// Receives until `count` datagrams were delivered, and checks that there are no more.
     pub(super) fn receive(&self, datapath: &mut dyn Datapath, socket: SocketId, count: usize) -> ReceiveBatch {
-        let (mut batch, give_up) = (ReceiveBatch::new(), self.give_up());
+        let (mut batch, deadline) = (ReceiveBatch::new(), self.deadline());
         while batch.len() < count {
-            assert!(self.now() < give_up, "only {} of {count} datagrams have arrived", batch.len());
-            if wait_unwoken(datapath, give_up) == Wake::Readable && datapath.readable(socket) {
+            assert!(self.now() < deadline, "only {} of {count} datagrams have arrived", batch.len());
+            if wait_unwoken(datapath, deadline) == Wake::Readable && datapath.readable(socket) {
                 take(datapath, socket, count + 1, &mut batch);
             }
         }

@@ -199,9 +199,9 @@ fn flood(bench: &Bench) -> ([Box<dyn Datapath>; 2], Vec<u16>) {
     let [mut left, mut right] = bench.pair(options);
     let to = [right.local_address(FIRST)];
     send(&mut *left, &to, (0..FLOOD).map(|number| number.to_be_bytes().repeat(500)));
-    let (mut numbers, give_up) = (Vec::new(), bench.give_up());
+    let (mut numbers, deadline) = (Vec::new(), bench.deadline());
     loop {
-        assert!(bench.now() < give_up, "nothing arrives after the queue was full");
+        assert!(bench.now() < deadline, "nothing arrives after the queue was full");
         if wait_unwoken(&mut *right, bench.now() + Duration::from_millis(10)) == Wake::Deadline {
             send(&mut *left, &to, [Vec::new()]);
         }
@@ -282,9 +282,9 @@ fn a_deferred_socket_keeps_its_datagrams(bench: &Bench) {
     let to = [right.local_address(FIRST)];
     right.defer(FIRST, true);
     send(&mut *left, &to, [vec![1]]);
-    let (mut batch, give_up) = (ReceiveBatch::new(), bench.give_up());
+    let (mut batch, deadline) = (ReceiveBatch::new(), bench.deadline());
     while batch.is_empty() {
-        assert!(bench.now() < give_up, "a deferred socket never counts as readable");
+        assert!(bench.now() < deadline, "a deferred socket never counts as readable");
         wait_unwoken(&mut *right, bench.now() + Duration::from_millis(1));
         if right.readable(FIRST) {
             take(&mut *right, FIRST, 1, &mut batch);
@@ -326,7 +326,7 @@ fn no_wake_up_from_another_thread_is_lost(bench: &Bench) {
         });
         let mut taken = 0;
         while taken < COUNT {
-            let wake = datapath.wait(Some(bench.give_up())).expect("the datapath can wait");
+            let wake = datapath.wait(Some(bench.deadline())).expect("the datapath can wait");
             assert_eq!(wake, Wake::Woken, "wake-up {taken} is lost");
             for number in given.try_iter() {
                 taken += 1;
@@ -362,10 +362,10 @@ fn a_descriptor_announces_each_datagram_after_an_empty_socket(bench: &Bench) {
     poll.registry().register(&mut SourceFd(&descriptor), Token(0), Interest::READABLE).expect("it can be polled");
     for _ in 0..3 {
         send(&mut *left, &[right.local_address(FIRST)], [vec![1]]);
-        let (mut batch, give_up) = (ReceiveBatch::new(), bench.give_up());
+        let (mut batch, deadline) = (ReceiveBatch::new(), bench.deadline());
         while batch.is_empty() {
-            assert!(bench.now() < give_up, "the descriptor has not become readable");
-            if poll.poll(&mut events, Some(give_up.since(bench.now()))).is_ok() && !events.is_empty() {
+            assert!(bench.now() < deadline, "the descriptor has not become readable");
+            if poll.poll(&mut events, Some(deadline.since(bench.now()))).is_ok() && !events.is_empty() {
                 take(&mut *right, FIRST, 2, &mut batch);
             }
         }

@@ -16,7 +16,7 @@ impl StateMachine for Diary {
         Class::Write
     }
 
-    fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, _: &mut Reply) {
+    fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, _: &mut Reply) {
         let words: Vec<&str> = str::from_utf8(request).unwrap().split(' ').collect();
         let id = words[1].parse().unwrap();
         match words[0] {
@@ -28,7 +28,7 @@ impl StateMachine for Diary {
         }
     }
 
-    fn query(&self, _: &QueryContext, _: &Bytes, _: &mut Reply) {}
+    fn query(&self, _: &Bytes, _: &QueryContext, _: &mut Reply) {}
 
     fn timer(&mut self, id: u64, context: &mut Context<'_>) {
         *self.0.get_mut() += &format!("{id}@{} ", context.index());
@@ -239,14 +239,14 @@ impl StateMachine for IdTaker {
         Class::Write
     }
 
-    fn apply(&mut self, context: &mut Context<'_>, _: &Bytes, _: &mut Reply) {
+    fn apply(&mut self, _: &Bytes, context: &mut Context<'_>, _: &mut Reply) {
         self.0.extend([context.new_id(), context.new_id()]);
         for timer in [1, 2] {
             context.set_timer(timer, Instant::ZERO).unwrap();
         }
     }
 
-    fn query(&self, _: &QueryContext, _: &Bytes, _: &mut Reply) {}
+    fn query(&self, _: &Bytes, _: &QueryContext, _: &mut Reply) {}
 
     fn timer(&mut self, _: u64, context: &mut Context<'_>) {
         self.0.extend([context.new_id(), context.new_id()]);

@@ -3,6 +3,7 @@
 use serde::{Deserialize, Serialize};
 
 use super::*;
+use crate::reasons::ONLY_READS;
 use crate::service::{ClientHello, Migration, Service, SessionEnd, Typed, decode, encode};
 
 /// Declares a version of a service that notes its sessions. `Tell` sends a message to each of them,

@@ -50,7 +50,7 @@ fn a_panic_in_query_is_an_error_reply() {
     assert_eq!(effects, [Effect::ReadElsewhere, Effect::Queried]);
     let reply = only(packets);
     assert_eq!(reply.extensions.status, Some(ReplyStatus::ServiceError));
-    assert_eq!(reply.body, b"the service panicked: asked for: read panic");
+    assert_eq!(reply.body, b"the service panicked in a query: asked for: read panic");
     let (_, packets) = group.execute(2, None, "read panic");
     assert!(packets.is_empty(), "the format of the C implementation has no status");
     // The node continues.
@@ -67,7 +67,7 @@ fn an_entry_can_be_skipped() {
     let (effects, packets) = group.apply(write.clone());
     assert_eq!(effects, [Effect::Skipped; 2]);
     let reply = only(packets);
-    assert_eq!(reply.extensions.status, Some(ReplyStatus::ServiceError));
+    assert_eq!(reply.extensions.status, Some(ReplyStatus::Refused));
     assert_eq!(reply.body, b"the request was skipped by decision of the operator");
     // The write is not executed at another index either.
     let (effects, packets) = group.apply(group.for_replier(write, 2));

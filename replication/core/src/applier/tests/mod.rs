@@ -36,7 +36,7 @@ impl StateMachine for Text {
         if request.starts_with(b"read") { Class::Read } else { Class::Write }
     }
 
-    fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
+    fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
         let request = str::from_utf8(request).unwrap();
         match request.split_once(' ').unwrap_or((request, "")) {
             ("append", more) => self.text.push_str(more),
@@ -49,7 +49,7 @@ impl StateMachine for Text {
         reply.write(&self.text.as_bytes()[self.text.len().saturating_sub(8)..]);
     }
 
-    fn query(&self, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
+    fn query(&self, request: &Bytes, context: &QueryContext, reply: &mut Reply) {
         match str::from_utf8(request).unwrap() {
             "read" => reply.write(&self.text.as_bytes()[self.text.len().saturating_sub(8)..]),
             "read client" => reply.write(&[context.client().map_or(0, |client| client.0 as u8)]),

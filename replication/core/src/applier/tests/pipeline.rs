@@ -82,7 +82,7 @@ impl StateMachine for Remote {
         Text::classify(request)
     }
 
-    fn begin(&mut self, context: &QueryContext, class: Class, request: &Bytes) -> bool {
+    fn begin(&mut self, request: &Bytes, context: &QueryContext, class: Class) -> bool {
         if request == "timer" {
             return false;
         }
@@ -94,17 +94,17 @@ impl StateMachine for Remote {
         true
     }
 
-    fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
+    fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
         if request == "timer" {
             return context.set_timer(context.index(), context.now() + 4 * TICK).unwrap();
         }
         if self.in_flight.get_mut().is_empty() {
-            self.begin(context, Class::Write, request);
+            self.begin(request, context, Class::Write);
         }
-        self.query(context, request, reply);
+        self.query(request, context, reply);
     }
 
-    fn query(&self, context: &QueryContext, _: &Bytes, reply: &mut Reply) {
+    fn query(&self, _: &Bytes, context: &QueryContext, reply: &mut Reply) {
         reply.write(&self.in_flight.borrow_mut().pop_front().unwrap_or_else(|| self.after(context)).to_be_bytes());
     }
 

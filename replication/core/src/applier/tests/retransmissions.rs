@@ -43,6 +43,8 @@ fn an_evicted_reply_is_answered_with_reply_gone() {
     let gone = |reply: Received| {
         assert_eq!((reply.extensions.status, reply.body.as_slice()), (Some(ReplyStatus::ReplyGone), &b""[..]));
         assert_eq!(reply.extensions.session, write.0.request.session);
+        // The write is the entry after the one that has opened the session.
+        assert!(reply.extensions.entry_index > Some(session), "the client's position must cover the write");
     };
     gone(only(group.answer_again(2, &write.0.request).1));
     let (effects, packets) = group.apply(group.for_replier(write.clone(), 2));

@@ -77,11 +77,11 @@ impl StateMachine for Piecewise {
         Class::Write
     }
 
-    fn apply(&mut self, _: &mut Context<'_>, request: &Bytes, _: &mut Reply) {
+    fn apply(&mut self, request: &Bytes, _: &mut Context<'_>, _: &mut Reply) {
         self.state.extend_from_slice(request);
     }
 
-    fn query(&self, _: &QueryContext, _: &Bytes, _: &mut Reply) {}
+    fn query(&self, _: &Bytes, _: &QueryContext, _: &mut Reply) {}
 
     fn snapshot(&self) -> Vec<u8> {
         panic!("this service has a view")

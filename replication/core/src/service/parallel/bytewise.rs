@@ -54,14 +54,14 @@ pub trait ParallelMachine: StateMachine + Sync + Sized {
 
     /// Executes a write that accesses several or all partitions of the service's state. The default
     /// implementation panics.
-    fn apply_across(parts: &mut Parts<Self>, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
+    fn apply_across(parts: &mut Parts<Self>, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
         let _ = (parts, context, request, reply);
         missing("apply_across")
     }
 
     /// Executes a read that accesses several or all partitions (shards) of the service's state. The
     /// default implementation panics.
-    fn query_across(parts: &Parts<Self>, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
+    fn query_across(parts: &Parts<Self>, request: &Bytes, context: &QueryContext, reply: &mut Reply) {
         let _ = (parts, context, request, reply);
         missing("query_across")
     }
@@ -85,20 +85,20 @@ impl<M: ParallelMachine> StateMachine for Parallel<M, Bytewise> {
         M::allow_over_quota(request)
     }
 
-    fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
+    fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
         self.write(
             (M::needs(request), reply),
             context,
-            |state, reply, context| state.apply(context, request, reply),
-            |parts, reply, context| M::apply_across(parts, context, request, reply),
+            |state, reply, context| state.apply(request, context, reply),
+            |parts, reply, context| M::apply_across(parts, request, context, reply),
         );
     }
 
-    fn query(&self, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
+    fn query(&self, request: &Bytes, context: &QueryContext, reply: &mut Reply) {
         self.read(
             (M::needs(request), reply),
-            |state, reply| state.query(context, request, reply),
-            |parts, reply| M::query_across(parts, context, request, reply),
+            |state, reply| state.query(request, context, reply),
+            |parts, reply| M::query_across(parts, request, context, reply),
         );
     }
 
@@ -201,8 +201,8 @@ impl<M: ParallelMachine> Layer<M> for Bytewise {
         reply: &mut Reply,
     ) {
         match class {
-            Class::Read => on.query(context, request, reply),
-            Class::Write => on.apply(context, request, reply),
+            Class::Read => on.query(request, context, reply),
+            Class::Write => on.apply(request, context, reply),
         }
     }
 }

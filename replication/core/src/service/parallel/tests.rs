@@ -36,7 +36,7 @@ fn a_snapshot_is_refused_if_a_timer_declares_impossible_partitions() {
 fn with_timer<M: StateMachine + Default>() -> (M, Effects) {
     let (mut machine, mut effects) = (M::default(), Effects::default());
     let request = Bytes::from_static(&[0]);
-    machine.apply(&mut Context::new(QueryContext::at(1), &mut effects), &request, &mut Reply::new(8));
+    machine.apply(&request, &mut Context::new(QueryContext::at(1), &mut effects), &mut Reply::new(8));
     (machine, effects)
 }
 
@@ -95,9 +95,9 @@ impl StateMachine for Fired {
         Class::Write
     }
 
-    fn apply(&mut self, _: &mut Context<'_>, _: &Bytes, _: &mut Reply) {}
+    fn apply(&mut self, _: &Bytes, _: &mut Context<'_>, _: &mut Reply) {}
 
-    fn query(&self, _: &QueryContext, _: &Bytes, _: &mut Reply) {}
+    fn query(&self, _: &Bytes, _: &QueryContext, _: &mut Reply) {}
 
     fn snapshot(&self) -> Vec<u8> {
         Vec::new()
@@ -128,7 +128,7 @@ impl ParallelMachine for Fired {
         Needs::several([1, 3])
     }
 
-    fn apply_across(parts: &mut Parts<Self>, context: &mut Context<'_>, _: &Bytes, _: &mut Reply) {
+    fn apply_across(parts: &mut Parts<Self>, _: &Bytes, context: &mut Context<'_>, _: &mut Reply) {
         <Self as ParallelService>::apply_across(parts, 0, context);
     }
 

@@ -302,8 +302,18 @@ impl<'de> Deserialize<'de> for ByteTable {
     }
 }
 
+impl<'a> IntoIterator for &'a ByteTable {
+    type Item = <Pairs<'a> as Iterator>::Item;
+    type IntoIter = Pairs<'a>;
+
+    fn into_iter(self) -> Pairs<'a> {
+        self.iter()
+    }
+}
+
 /// Iterator over pairs of a [`ByteTable`] in the order of their keys, from either end.
 #[derive(Debug)]
+#[must_use = "iterators are lazy and do nothing unless consumed"]
 pub struct Pairs<'a> {
     table: &'a ByteTable,
     /// The range of keys that this iterator has not read from the table yet, between the pairs

@@ -202,6 +202,15 @@ impl<K: Message + Ord, Old: Message, New: Message + From<Old>> FromIterator<(K, 
     }
 }
 
+impl<'a, K: Message + Ord, Old: Message, New: Message + From<Old>> IntoIterator for &'a MigratingTable<K, Old, New> {
+    type Item = (K, New);
+    type IntoIter = Range<'a, K, New>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        self.iter()
+    }
+}
+
 /// Tables are equal if their keys and converted values have equal encodings.
 impl<K: Message + Ord, Old: Message, New: Message + From<Old>> PartialEq for MigratingTable<K, Old, New> {
     fn eq(&self, other: &Self) -> bool {

@@ -40,6 +40,7 @@ starts_with!(A, B, C, D, E: A, (A, B), (A, B, C), (A, B, C, D));
 /// let last = page(None).pop();
 /// assert_eq!(page(last), [("ada".to_owned(), 3), ("ada".to_owned(), 4)]);
 /// ```
+#[must_use = "iterators are lazy and do nothing unless consumed"]
 pub struct Range<'a, K, V> {
     first: Source<'a, V>,
     /// Further iterators over the table's rows, such as those still stored in the encoding of an
@@ -73,14 +74,12 @@ impl<'a, K: Message, V> Range<'a, K, V> {
 
     /// Leaves out `key` and all lower ones, or nothing for `None`. Pass the last key of a page to get the
     /// next page.
-    #[must_use]
     pub fn after(self, key: impl Into<Option<K>>) -> Self {
         self.narrow(key.into(), false)
     }
 
     /// Leaves out `key` and all higher ones, or nothing for `None`. With [`rev`](Iterator::rev) this pages
     /// backwards.
-    #[must_use]
     pub fn before(self, key: impl Into<Option<K>>) -> Self {
         self.narrow(key.into(), true)
     }

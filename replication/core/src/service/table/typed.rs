@@ -260,8 +260,23 @@ impl<K: Message + Ord + fmt::Debug, V: Message + fmt::Debug> fmt::Debug for Tabl
 impl<K: Message + Ord, V: Message> FromIterator<(K, V)> for Table<K, V> {
     fn from_iter<I: IntoIterator<Item = (K, V)>>(pairs: I) -> Self {
         let mut table = Self::new();
-        pairs.into_iter().for_each(|(key, row)| table.store(&key, &row));
+        table.extend(pairs);
         table
+    }
+}
+
+impl<K: Message + Ord, V: Message> Extend<(K, V)> for Table<K, V> {
+    fn extend<I: IntoIterator<Item = (K, V)>>(&mut self, rows: I) {
+        rows.into_iter().for_each(|(key, row)| self.store(&key, &row));
+    }
+}
+
+impl<'a, K: Message + Ord, V: Message> IntoIterator for &'a Table<K, V> {
+    type Item = (K, V);
+    type IntoIter = Range<'a, K, V>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        self.iter()
     }
 }
 

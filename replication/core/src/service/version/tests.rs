@@ -134,7 +134,7 @@ fn running<S: Service + Default, InForce: Service + Default>() -> Box<dyn Machin
 
 fn apply(machine: &mut Box<dyn Machine>, request: Bytes) -> Reply {
     let mut reply = Reply::new(1000);
-    machine.apply(&mut Context::new(QueryContext::at(1), &mut Effects::default()), &request, &mut reply);
+    machine.apply(&request, &mut Context::new(QueryContext::at(1), &mut Effects::default()), &mut reply);
     reply
 }
 

@@ -410,9 +410,9 @@ impl crate::StateMachine for Lazy {
         Class::Write
     }
 
-    fn apply(&mut self, _: &mut Context<'_>, _: &Bytes, _: &mut crate::Reply) {}
+    fn apply(&mut self, _: &Bytes, _: &mut Context<'_>, _: &mut crate::Reply) {}
 
-    fn query(&self, _: &QueryContext, _: &Bytes, _: &mut crate::Reply) {}
+    fn query(&self, _: &Bytes, _: &QueryContext, _: &mut crate::Reply) {}
 
     fn snapshot(&self) -> Vec<u8> {
         crate::service::encode(&self.0).into()

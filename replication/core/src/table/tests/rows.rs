@@ -110,8 +110,8 @@ fn restarted<R: Row>(from: &Program, in_force: &Descriptor) -> Program {
 
 fn put(program: &mut Program, number: u8) {
     program.apply(
-        &mut Context::new(QueryContext::at(1), &mut Effects::default()),
         &encode(&number),
+        &mut Context::new(QueryContext::at(1), &mut Effects::default()),
         &mut Reply::new(9),
     );
 }

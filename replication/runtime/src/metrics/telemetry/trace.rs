@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 
 use hovercraft_core::id::{LogIndex, NodeId};
 use r2p2::Instant;
-use r2p2::client::{Completion, Kind, Ticket};
+use r2p2::client::{Class, Completion, Ticket};
 use r2p2_udp::wall_time;
 use tracing::Span;
 use tracing::field::Empty;
@@ -100,8 +100,8 @@ impl ClientTracer {
         (one_in != 0).then(|| Self { one_in, direct_reads: direct_reads.then(BTreeSet::new) })
     }
 
-    pub(crate) fn submitted(&mut self, ticket: Ticket, kind: Kind) {
-        if let (Some(reads), Kind::Read) = (&mut self.direct_reads, kind) {
+    pub(crate) fn submitted(&mut self, ticket: Ticket, class: Class) {
+        if let (Some(reads), Class::Read) = (&mut self.direct_reads, class) {
             reads.insert(ticket);
         }
     }

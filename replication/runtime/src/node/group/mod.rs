@@ -445,5 +445,6 @@ impl Group {
 /// services see it.
 #[expect(clippy::disallowed_methods, reason = "the node core alone decides what enters replicated state")]
 fn time_of_day() -> UnixTime {
-    SystemTime::now().into()
+    // A clock that is set before 1970 counts as wrong, like any other that disagrees with the members.
+    SystemTime::now().try_into().unwrap_or(UnixTime::EPOCH)
 }

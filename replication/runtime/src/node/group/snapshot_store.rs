@@ -425,9 +425,9 @@ mod tests {
             Class::Write
         }
 
-        fn apply(&mut self, _: &mut Context<'_>, _: &Bytes, _: &mut Reply) {}
+        fn apply(&mut self, _: &Bytes, _: &mut Context<'_>, _: &mut Reply) {}
 
-        fn query(&self, _: &QueryContext, _: &Bytes, _: &mut Reply) {}
+        fn query(&self, _: &Bytes, _: &QueryContext, _: &mut Reply) {}
 
         fn snapshot(&self) -> Vec<u8> {
             Vec::new()

@@ -12,9 +12,8 @@ use hovercraft_config::ClientOptions;
 use hovercraft_core::service::BoxError;
 use hovercraft_kv::Request;
 use hovercraft_measure::latencies::Latencies;
-use hovercraft_runtime::client::PipelinedClient;
+use hovercraft_runtime::client::{CallErrorKind, PipelinedClient};
 use r2p2::Instant;
-use r2p2::client::{Kind, NotExecuted, Outcome};
 
 use super::workload::{Requests, Shape, Workload};
 
@@ -109,16 +108,21 @@ impl Driver {
         while (!numbers.is_empty() || !in_flight.is_empty()) && !self.is_stopping() {
             for number in numbers.by_ref().take(FILL_WINDOW - in_flight.len()) {
                 let request = self.requests.fill(number);
-                in_flight.insert(self.client.submit(Kind::Write, &request)?, request);
+                in_flight.insert(self.client.submit(&request)?, request);
             }
 
             for completion in self.client.wait(BURST_EVERY)? {
                 let request = in_flight.remove(&completion.ticket).expect("each ticket completes once");
-                match completion.outcome {
-                    Outcome::Ok(_) => _ = self.shared.filled.fetch_add(1, Ordering::Relaxed),
+                match completion.result {
+                    Ok(_) => _ = self.shared.filled.fetch_add(1, Ordering::Relaxed),
                     // The fill saturates the cluster on purpose.
-                    Outcome::Unknown | Outcome::NotExecuted(NotExecuted::Overloaded | NotExecuted::NeverSent) => {
-                        in_flight.insert(self.client.submit(Kind::Write, &request)?, request);
+                    Err(error)
+                        if matches!(
+                            error.kind(),
+                            CallErrorKind::Timeout | CallErrorKind::Overloaded | CallErrorKind::Unavailable
+                        ) =>
+                    {
+                        in_flight.insert(self.client.submit(&request)?, request);
                     }
                     other => return Err(format!("a write of the initial data ended as {other:?}").into()),
                 }
@@ -138,8 +142,8 @@ impl Driver {
                 owed += rate * BURST_EVERY.as_secs_f64();
                 while owed >= 1.0 {
                     owed -= 1.0;
-                    let (kind, request) = self.requests.next();
-                    match self.client.submit(kind, &request) {
+                    let (class, request) = self.requests.next();
+                    match self.client.submit_as(class, &request) {
                         Ok(ticket) => _ = due_times.insert(ticket, burst_at),
                         Err(_) => refused += 1,
                     }
@@ -155,8 +159,8 @@ impl Driver {
             tally.failed += refused;
             for completion in completions {
                 let due = due_times.remove(&completion.ticket).expect("each ticket completes once");
-                match completion.outcome {
-                    Outcome::Ok(reply) if self.workload.accepts(&reply) => {
+                match completion.result {
+                    Ok(reply) if self.workload.accepts(&reply) => {
                         tally.latencies.record(self.client.now().since(due));
                     }
                     _ => tally.failed += 1,
@@ -189,12 +193,12 @@ impl Watchers {
     fn add(&mut self, expiry: Duration) -> Result<(), BoxError> {
         let options = ClientOptions { session_expiry: Some(expiry), ..self.options.clone() };
         let mut client = PipelinedClient::<Bytes>::connect(&options)?;
-        client.submit(Kind::Write, &Request::Watch { prefix: Bytes::new() }.encode())?;
+        client.submit(&Request::Watch { prefix: Bytes::new() }.encode())?;
         // Nothing polls a dead watcher later, so the watch must have begun by then.
         while client.outstanding() > 0 {
             for completion in client.wait(BURST_EVERY)? {
-                if !matches!(completion.outcome, Outcome::Ok(_)) {
-                    return Err(format!("a watch ended as {:?}", completion.outcome).into());
+                if completion.result.is_err() {
+                    return Err(format!("a watch ended as {:?}", completion.result).into());
                 }
             }
         }

@@ -23,7 +23,7 @@ use super::report::{History, Sample};
 use super::workload::{Shape, Workload};
 
 /// Timeout of an operation. It is longer than any recovery of a cluster.
-const GIVE_UP: Duration = Duration::from_secs(10);
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A cluster with its load, and what was measured so far.
 pub(super) struct Subject {
@@ -67,7 +67,7 @@ impl Subject {
             return Ok(None);
         }
 
-        let load = Load::start(workload, shape, ClientOptions { give_up: GIVE_UP, ..cluster.client_options() });
+        let load = Load::start(workload, shape, ClientOptions { timeout: CALL_TIMEOUT, ..cluster.client_options() });
         Ok(Some(Self {
             load,
             backup: None,

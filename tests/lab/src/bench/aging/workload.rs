@@ -7,7 +7,7 @@ use bytes::Bytes;
 use clap::ValueEnum;
 use hovercraft_core::service::{decode, encode};
 use hovercraft_kv::{Request, Response};
-use r2p2::client::Kind;
+use r2p2::client::Class;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use serde::Serialize;
@@ -110,28 +110,28 @@ impl Requests {
     }
 
     /// Returns the next request of the steady state.
-    pub(super) fn next(&mut self) -> (Kind, Bytes) {
+    pub(super) fn next(&mut self) -> (Class, Bytes) {
         self.sent += 1;
         let is_even = self.sent.is_multiple_of(2);
         let row = self.rng.random_range(0..self.shape.rows);
         match self.workload {
-            Workload::Queue if is_even => (Kind::Write, encode(&JobRequest::Pop)),
-            Workload::Cache if is_even => (Kind::Read, Request::Get { key: key("row", row) }.encode()),
+            Workload::Queue if is_even => (Class::Write, encode(&JobRequest::Pop)),
+            Workload::Cache if is_even => (Class::Read, Request::Get { key: key("row", row) }.encode()),
             Workload::History => self.next_of_history(),
-            _ => (Kind::Write, self.write(row)),
+            _ => (Class::Write, self.write(row)),
         }
     }
 
-    fn next_of_history(&mut self) -> (Kind, Bytes) {
+    fn next_of_history(&mut self) -> (Class, Bytes) {
         if self.sent.is_multiple_of(HISTORY_READ_EVERY) {
             let scan = Request::Scan { start: Bytes::from("row/"), end: Some(Bytes::from("row0")), limit: 10 };
-            (Kind::Read, scan.encode())
+            (Class::Read, scan.encode())
         } else if self.next - self.oldest > self.shape.rows {
             self.oldest += 1;
-            (Kind::Write, Request::Del { key: key("row", self.oldest - 1) }.encode())
+            (Class::Write, Request::Del { key: key("row", self.oldest - 1) }.encode())
         } else {
             self.next += 1;
-            (Kind::Write, self.write(self.next - 1))
+            (Class::Write, self.write(self.next - 1))
         }
     }
 

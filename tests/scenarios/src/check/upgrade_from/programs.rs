@@ -312,12 +312,12 @@ pub(super) mod bytewise {
             Class::Write
         }
 
-        fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
+        fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
             self.0 += request.len() as u32 * context.version();
-            self.query(context, request, reply);
+            self.query(request, context, reply);
         }
 
-        fn query(&self, _: &QueryContext, _: &Bytes, reply: &mut Reply) {
+        fn query(&self, _: &Bytes, _: &QueryContext, reply: &mut Reply) {
             reply.write(&self.0.to_le_bytes());
         }
 

@@ -9,7 +9,7 @@ use hovercraft_core::{Class, Context, Node, QueryContext, Reply, StateMachine};
 use lab::Scenario;
 use lab::scenario::Rule;
 use prerequisites::sample;
-use r2p2::client::{Completion, Kind, NotExecuted, Outcome};
+use r2p2::client::{Completion, NotExecuted, Outcome};
 use r2p2::wire::BUNDLE_MAX;
 use simulator::registers::Request::{self, Add, Get};
 use simulator::registers::decode_reply;
@@ -38,13 +38,13 @@ impl StateMachine for Fragile {
         Registers::classify(request)
     }
 
-    fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
-        self.0.apply(context, request, reply);
+    fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
+        self.0.apply(request, context, reply);
         assert_eq!(self.0.value(FATAL), 0, "the scenario asks for a panic");
     }
 
-    fn query(&self, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
-        self.0.query(context, request, reply);
+    fn query(&self, request: &Bytes, context: &QueryContext, reply: &mut Reply) {
+        self.0.query(request, context, reply);
     }
 
     fn state_hash(&self) -> Option<u64> {
@@ -141,10 +141,10 @@ fn a_panic_of_the_state_hash_ends_no_node() {
 
 #[test]
 fn one_operation_times_out_and_the_others_are_answered() {
-    let mut s = bundling(|config| config.client.give_up = 1000 * MS);
+    let mut s = bundling(|config| config.client.timeout = 1000 * MS);
     let lost = s.lose("request");
     for (write, waited) in WRITES.into_iter().zip([400, 0, 0, 0]) {
-        s.client_mut(0).hand_in(waited * MS, Kind::Write, write.encode()).unwrap();
+        s.client_mut(0).hand_in(waited * MS, Class::Write, write.encode()).unwrap();
     }
     s.client_mut(0).drive();
     assert_eq!(s.client(0).end_within(601 * MS, 1)[0].outcome, Outcome::Unknown);
@@ -192,7 +192,9 @@ fn only_the_operations_that_panic_are_skipped() {
         let mut sums = 1..;
         for (at, end) in (0..).zip(ends(&mut s, 4)) {
             match end.outcome {
-                Outcome::ServiceError(_) if fatal.contains(&at) => {}
+                Outcome::NotExecuted(NotExecuted::Refused(reason)) if fatal.contains(&at) => {
+                    assert_eq!(reason, hovercraft_core::reasons::SKIPPED);
+                }
                 Outcome::Ok(reply) if !fatal.contains(&at) => assert_eq!(decode_reply(&reply), sums.next()),
                 other => panic!("operation {at} ends as {other:?}, and {fatal:?} panic"),
             }
@@ -292,7 +294,7 @@ fn a_panic_is_skipped_on_small_disks_while_large_writes_wait() {
     let write_large = |s: &mut Scenario| {
         let mut request = Add(1, 1).encode().to_vec();
         request.resize(8_000, 0);
-        (0..40).for_each(|_| _ = s.client_mut(0).submit(Kind::Write, request.clone()));
+        (0..40).for_each(|_| _ = s.client_mut(0).submit(Class::Write, request.clone()));
     };
     write_large(&mut s);
     s.client(0).values(40);

@@ -6,11 +6,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_core::service::{BoxError, ClientHello, Migration, Service, Typed, decode, encode};
+use hovercraft_core::service::{BoxError, ClientHello, Migration, Service, Typed, encode};
 use hovercraft_core::{Class, Context, Mode, QueryContext, Reply, StateMachine};
 use lab::Scenario;
 use lab::scenario::Setup;
-use r2p2::client::{Kind, NotExecuted, Outcome};
+use r2p2::client::{NotExecuted, Outcome};
 use serde::{Deserialize, Serialize};
 use simulator::Party;
 use simulator::registers::Request::{Add, Get};
@@ -75,7 +75,7 @@ fn of_another_service() -> ClientHello {
 fn old_cluster_for<S: Service>() -> Scenario {
     let programs = vec![Program::new(Typed::<old::Sum>::default), Program::new(Typed::<new::Sum>::default)];
     let setup = cluster_for(&ClientHello::of::<S>().expect("the types can be encoded"), 3);
-    let setup = setup.with(|config| (config.node.durable, config.client.give_up) = (true, Duration::from_secs(60)));
+    let setup = setup.with(|config| (config.node.durable, config.client.timeout) = (true, Duration::from_secs(60)));
     let mut s = setup.of_programs(programs);
     s.elect();
     s
@@ -91,13 +91,12 @@ fn upgrade(s: &mut Scenario) {
     });
 }
 
-fn call(s: &mut Scenario, request: &impl Serialize) -> Outcome<u64> {
-    let outcome = s.client(0).call((Kind::Write, encode(request)));
-    outcome.and_then(|reply| Outcome::Ok(decode(&reply).expect("the reply is a number")))
+fn call(s: &mut Scenario, request: &impl Serialize) -> Outcome {
+    s.client(0).call((Class::Write, encode(request)))
 }
 
 #[track_caller]
-fn reason<R: std::fmt::Debug>(outcome: Outcome<R>) -> String {
+fn reason(outcome: Outcome) -> String {
     let Outcome::NotExecuted(NotExecuted::Refused(reason)) = outcome else { panic!("not refused: {outcome:?}") };
     reason
 }
@@ -155,14 +154,18 @@ fn a_delayed_refusal_stays_the_reply_after_the_version_has_changed() {
     let mut s = old_cluster_for::<new::Sum>();
     reason(call(&mut s, &new::Request::Preview(1)));
     let refusals = s.hold("response").to(Party::Client(0));
-    s.client(0).begin((Kind::Write, encode(&new::Request::Add(5))));
+    s.client(0).begin((Class::Write, encode(&new::Request::Add(5))));
     s.until("the refusal is on its way", |_| refusals.hits() > 0);
     upgrade(&mut s);
     let before = refusals.hits();
     s.until("retransmissions are answered", |_| refusals.hits() > before + 1);
     s.release(&refusals);
     assert!(reason(s.client(0).end(1).remove(0).outcome).contains("version 1"));
-    assert_eq!(call(&mut s, &new::Request::Add(5)), Outcome::Ok(5), "only the caller's second attempt counts");
+    assert_eq!(
+        call(&mut s, &new::Request::Add(5)),
+        Outcome::Ok(encode(&5_u64)),
+        "only the caller's second attempt counts"
+    );
 }
 
 /// A follower answers a retransmission to itself alone, and executes it again if its entry is a
@@ -180,7 +183,7 @@ fn a_follower_repeats_a_refusal_after_the_version_has_changed() {
         }
         flight.to == Party::Client(0)
     });
-    s.client(0).begin((Kind::Write, encode(&new::Request::Add(5))));
+    s.client(0).begin((Class::Write, encode(&new::Request::Add(5))));
     s.run_for(Duration::from_millis(10));
     s.lose("request").from(Party::Client(0));
     upgrade(&mut s);
@@ -198,7 +201,7 @@ fn a_follower_repeats_a_refusal_after_the_version_has_changed() {
 #[test]
 fn an_old_client_is_refused_after_a_migration() {
     let mut s = old_cluster_for::<old::Sum>();
-    assert_eq!(call(&mut s, &old::Request::Add(1)), Outcome::Ok(1));
+    assert_eq!(call(&mut s, &old::Request::Add(1)), Outcome::Ok(encode(&1_u64)));
     upgrade(&mut s);
     assert!(reason(call(&mut s, &old::Request::Preview(5))).contains("version 2"));
     s.converge();
@@ -220,9 +223,9 @@ impl StateMachine for Picky {
         Class::Read
     }
 
-    fn apply(&mut self, _: &mut Context<'_>, _: &Bytes, _: &mut Reply) {}
+    fn apply(&mut self, _: &Bytes, _: &mut Context<'_>, _: &mut Reply) {}
 
-    fn query(&self, _: &QueryContext, _: &Bytes, reply: &mut Reply) {
+    fn query(&self, _: &Bytes, _: &QueryContext, reply: &mut Reply) {
         reply.refuse("unknown");
     }
 
@@ -239,7 +242,7 @@ impl StateMachine for Picky {
 fn only_an_entry_refuses_a_read() {
     let mut s = Scenario::cluster(3).with(|config| config.client.direct_reads = true).of(|| Picky);
     let leader = s.elect();
-    s.client(0).begin((Kind::Read, "?"));
+    s.client(0).begin((Class::Read, "?"));
     let done = s.client(0).end(1).remove(0);
     assert!((1..=3).any(|id| s.counters(id).direct_reads_received > 0));
     let log = s.node(leader).expect("it runs").consensus().log();

@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::time::Duration;
 
 use lab::overload::{Experiment, Flow, Measurement, Pace, Setup};
-use r2p2::client::{ClientCounters, Kind};
+use r2p2::client::{Class, ClientCounters};
 use simulator::{NetworkConfig, Party};
 
 use crate::common::SECOND;
@@ -34,8 +34,8 @@ fn sum(experiment: &Experiment, counter: fn(&ClientCounters) -> u64) -> u64 {
 #[test]
 fn a_long_reply_does_not_fill_the_queue_of_a_link() {
     let setup = narrow(2);
-    let long = Flow { clients: 0..1, kind: Kind::Read, reply_len: 1_000_000, ..setup.flow(Pace::InFlight(1)) };
-    let short = Flow { clients: 1..2, kind: Kind::Read, ..setup.flow(Pace::Rate(200.0)) };
+    let long = Flow { clients: 0..1, class: Class::Read, reply_len: 1_000_000, ..setup.flow(Pace::InFlight(1)) };
+    let short = Flow { clients: 1..2, class: Class::Read, ..setup.flow(Pace::Rate(200.0)) };
     let mut experiment = Experiment::new(&setup);
     let span = experiment.offer(&[long, short], 3 * SECOND);
     let [long, short] = [0, 1].map(|flow| experiment.measure(&span, flow));
@@ -45,7 +45,7 @@ fn a_long_reply_does_not_fill_the_queue_of_a_link() {
 /// §3.2: a read is not executed again for a lost packet of its reply. Hardly any reply arrives whole.
 #[test]
 fn only_the_lost_packets_of_a_reply_are_sent_again() {
-    let setup = Setup { kind: Kind::Read, reply_len: 300_000, ..narrow(1) };
+    let setup = Setup { class: Class::Read, reply_len: 300_000, ..narrow(1) };
     let mut experiment = Experiment::new(&setup);
     experiment.world_mut().network_mut().set_config(NetworkConfig { loss: 0.02, ..setup.world.network });
     let measured = run(&mut experiment, &setup, Pace::InFlight(1), 2 * SECOND);
@@ -56,7 +56,7 @@ fn only_the_lost_packets_of_a_reply_are_sent_again() {
 /// §3.2: the node that has begun a reply is gone, and the client gets the reply from another one.
 #[test]
 fn a_client_retransmits_its_request_when_its_pulls_get_no_reply() {
-    let setup = Setup { kind: Kind::Read, reply_len: 100_000, ..narrow(1) };
+    let setup = Setup { class: Class::Read, reply_len: 100_000, ..narrow(1) };
     let (mut experiment, first) = (Experiment::new(&setup), Cell::new(None));
     experiment.world_mut().network_mut().lose_when(move |flight| {
         let is_long = flight.what == "response" && flight.packet.len() > 1000;

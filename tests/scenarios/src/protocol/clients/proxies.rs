@@ -3,7 +3,7 @@
 use hovercraft_core::service::{Typed, decode, encode};
 use hovercraft_core::{Class, ClientId, Context, QueryContext, Service, SessionEnd};
 use lab::Scenario;
-use r2p2::client::{ActsFor, Kind, Outcome};
+use r2p2::client::{ActsFor, Outcome};
 use serde::{Deserialize, Serialize};
 use simulator::World;
 
@@ -48,8 +48,8 @@ impl Service for Visitors {
     }
 }
 
-fn submit(world: &mut World, client: usize, kind: Kind) {
-    world.client_mut(client).submit(kind, encode(&(kind == Kind::Write)));
+fn submit(world: &mut World, client: usize, class: Class) {
+    world.client_mut(client).submit(class, encode(&(class == Class::Write)));
 }
 
 fn answer(s: &mut Scenario, client: usize) -> Seen {
@@ -67,10 +67,10 @@ fn an_anonymous_request_has_no_client_and_is_executed_once() {
     });
     let mut s = setup.of(Typed::<Visitors>::default);
     s.elect();
-    submit(&mut s, 0, Kind::Read);
+    submit(&mut s, 0, Class::Read);
     assert_eq!(answer(&mut s, 0), (0, None));
     let rule = s.lose("response");
-    submit(&mut s, 0, Kind::Write);
+    submit(&mut s, 0, Class::Write);
     s.run_for(300 * MS);
     for id in 1..=3 {
         assert!(s.node_mut(id).take_snapshot());
@@ -80,8 +80,8 @@ fn an_anonymous_request_has_no_client_and_is_executed_once() {
     (1..=3).for_each(|id| s.node_mut(id).start());
     s.stop(&rule);
     assert_eq!(answer(&mut s, 0), (1, None));
-    for kind in [Kind::Write, Kind::Read] {
-        submit(&mut s, 0, kind);
+    for class in [Class::Write, Class::Read] {
+        submit(&mut s, 0, class);
         assert_eq!(answer(&mut s, 0), (2, None));
     }
     s.client_mut(0).close();
@@ -95,7 +95,7 @@ fn an_abandoned_session_ends_at_once_and_counts_as_expired() {
     let mut s = Scenario::cluster(3).clients(2).of(Typed::<Visitors>::default);
     s.elect();
     for client in 0..2 {
-        submit(&mut s, client, Kind::Write);
+        submit(&mut s, client, Class::Write);
         assert!(answer(&mut s, client).1.is_some());
     }
     s.client_mut(0).abandon();

@@ -126,7 +126,7 @@ fn a_retransmission_in_an_expired_session_is_not_executed() {
             config.client.retransmit_initial = 700 * SECOND;
             config.client.retransmit_min = 700 * SECOND;
             config.client.retransmit_max = 800 * SECOND;
-            config.client.give_up = 3000 * SECOND;
+            config.client.timeout = 3000 * SECOND;
             config.node.timing.tick = 50 * MS;
             config.node.timing.fresh = 500 * MS;
             config.node.limits.retention.entries_max = entries_kept;
@@ -229,10 +229,10 @@ impl StateMachine for Wide {
     fn classify(request: &[u8]) -> Class {
         Registers::classify(request)
     }
-    fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
-        self.0.apply(context, request, reply);
+    fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
+        self.0.apply(request, context, reply);
     }
-    fn query(&self, _: &QueryContext, _: &Bytes, reply: &mut Reply) {
+    fn query(&self, _: &Bytes, _: &QueryContext, reply: &mut Reply) {
         reply.write(&self.0.value(1).to_be_bytes().repeat(2000));
     }
     fn snapshot(&self) -> Vec<u8> {

@@ -10,7 +10,6 @@ use hovercraft_core::service::{Typed, encode};
 use hovercraft_core::{Class, ClientId, Context, QueryContext, Service, Timing};
 use prerequisites::sample;
 use r2p2::Instant;
-use r2p2::client::Kind;
 use r2p2::wire::{INBOX_BYTES, MESSAGE_COST};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -77,7 +76,7 @@ impl Watch {
         let mut world = World::new(config, Typed::<Feed>::default);
         world.elect();
         for (client, request) in [(WATCHER, Request::Watch), (WRITER, Request::Publish(0, 0))] {
-            world.client_mut(client).submit(Kind::Write, encode(&request));
+            world.client_mut(client).submit(Class::Write, encode(&request));
             assert!(world.run_until(1000 * MS, |world| world.clients().has_completions_of(client)));
         }
         let event_bytes = Rc::new(Cell::new(0));
@@ -100,7 +99,7 @@ impl Watch {
     /// Publishes `count` messages of `len` bytes in each of `millis` milliseconds.
     fn publish(&mut self, millis: u32, count: u64, len: usize) {
         for _ in 0..millis {
-            self.world.client_mut(WRITER).submit(Kind::Write, encode(&Request::Publish(count, len)));
+            self.world.client_mut(WRITER).submit(Class::Write, encode(&Request::Publish(count, len)));
             self.published.extend((0..count).map(|_| self.world.now()));
             self.world.run_for(MS);
             self.world.client_mut(WRITER).take_completions();

@@ -201,13 +201,13 @@ impl StateMachine for Buggy {
         Registers::classify(request)
     }
 
-    fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
-        self.registers.apply(context, &Add(DAMAGED, self.error.take()).encode(), &mut Reply::new(8));
-        self.registers.apply(context, request, reply);
+    fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
+        self.registers.apply(&Add(DAMAGED, self.error.take()).encode(), context, &mut Reply::new(8));
+        self.registers.apply(request, context, reply);
     }
 
-    fn query(&self, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
-        self.registers.query(context, request, reply);
+    fn query(&self, request: &Bytes, context: &QueryContext, reply: &mut Reply) {
+        self.registers.query(request, context, reply);
     }
 
     fn state_hash(&self) -> Option<u64> {

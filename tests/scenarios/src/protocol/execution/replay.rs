@@ -306,7 +306,7 @@ struct Cluster {
 impl Cluster {
     fn new(nodes: u16, change: impl FnOnce(&mut WorldConfig)) -> Self {
         let factor = Rc::new(Cell::new(1));
-        let setup = Scenario::cluster(nodes).clients(2).with(|config| config.client.give_up = 60 * SECOND).with(change);
+        let setup = Scenario::cluster(nodes).clients(2).with(|config| config.client.timeout = 60 * SECOND).with(change);
         let setup = setup.durable();
         let s = setup.of_programs(vec![Scaling::<1>::program(&factor), Scaling::<2>::program(&factor)]);
         let mut cluster = Self { s, factor };
@@ -393,15 +393,15 @@ impl<const VERSION: u32> StateMachine for Scaling<VERSION> {
         Registers::classify(request)
     }
 
-    fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
+    fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
         let is_changed = *request == Add(CHANGED, 1).encode();
         assert!(!is_changed || self.factor != PANICKING, "a mistake of the new program");
         let request = if is_changed { Add(CHANGED, self.factor).encode() } else { request.clone() };
-        self.registers.apply(context, &request, reply);
+        self.registers.apply(&request, context, reply);
     }
 
-    fn query(&self, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
-        self.registers.query(context, request, reply);
+    fn query(&self, request: &Bytes, context: &QueryContext, reply: &mut Reply) {
+        self.registers.query(request, context, reply);
     }
 
     fn snapshot(&self) -> Vec<u8> {

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use crate::common::{Cluster, MS, SECOND, US, begin, call, cluster, converge, drain, last, term_of, value};
-use r2p2::client::Kind;
+use r2p2::client::Class;
 use simulator::registers::Request;
 use simulator::{Latency, NetworkConfig};
 
@@ -52,7 +52,7 @@ fn a_slow_link_delays_long_requests() {
         let mut body = Request::Add(1, 1).encode().to_vec();
         body.resize(len, 0);
         let before = world.now();
-        world.client_mut(0).submit(Kind::Write, body);
+        world.client_mut(0).submit(Class::Write, body);
         drain(world, 0, 1);
         world.now().since(before)
     };
@@ -93,7 +93,7 @@ fn overload_fills_the_sockets_of_slow_nodes() {
     let mut world = cluster(3, |config| {
         config.network.processing = 50 * US;
         config.network.socket_max = 64 << 10;
-        (config.client.give_up, config.client.congestion_control) = (60 * SECOND, false);
+        (config.client.timeout, config.client.congestion_control) = (60 * SECOND, false);
     });
     let leader = world.elect();
     let term = term_of(&world, leader);

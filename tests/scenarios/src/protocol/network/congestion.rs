@@ -6,7 +6,7 @@ use hovercraft_core::Mode;
 use lab::Scenario;
 use lab::overload::{Experiment, Flow, Pace, SHORT, Setup};
 use prerequisites::sample;
-use r2p2::client::{Kind, Outcome, Route};
+use r2p2::client::{Class, Outcome, Route};
 use simulator::registers::Request::{Add, Get};
 use simulator::{Party, Registers};
 
@@ -20,7 +20,7 @@ use crate::common::{MS, SECOND, US};
 #[test]
 fn the_leader_orders_no_request_that_was_given_up_in_its_queue() {
     let setup = Scenario::cluster(3).with(|config| {
-        (config.client.give_up, config.node.limits.window_entries_max) = (20 * MS, 1);
+        (config.client.timeout, config.node.limits.window_entries_max) = (20 * MS, 1);
     });
     let mut s = setup.registers();
     let [leader, ..] = s.cast::<3>();
@@ -41,7 +41,7 @@ fn the_leader_orders_no_request_that_was_given_up_in_its_queue() {
 #[test]
 fn a_client_that_pauses_keeps_its_session() {
     let setup = Scenario::cluster(3).with(|config| {
-        (config.client.give_up, config.client.session_expiry) = (600 * MS, Some(200 * MS));
+        (config.client.timeout, config.client.session_expiry) = (600 * MS, Some(200 * MS));
     });
     let mut s = setup.registers();
     let [leader, ..] = s.cast::<3>();
@@ -118,10 +118,10 @@ fn alone(mut setup: Setup) -> Setup {
 #[test]
 fn a_slow_service_answers_hundreds_of_clients_in_time() {
     let mut writes = Setup::new(1, 300, 25 * MS);
-    writes.world.client.give_up = 1000 * MS;
-    let mut direct_reads = Setup { kind: Kind::Read, ..writes.clone() };
+    writes.world.client.timeout = 1000 * MS;
+    let mut direct_reads = Setup { class: Class::Read, ..writes.clone() };
     direct_reads.world.client.direct_reads = true;
-    let unreplicated = alone(Setup { kind: Kind::Read, ..writes.clone() });
+    let unreplicated = alone(Setup { class: Class::Read, ..writes.clone() });
     for (setup, capacity) in sample([(writes, 40.0), (direct_reads, 120.0), (unreplicated, 40.0)], 1) {
         let (mut experiment, flows) = (Experiment::new(&setup), [setup.flow(Pace::Rate(18.0 * capacity))]);
         experiment.offer(&[setup.flow(Pace::Rate(capacity / 2.0))], 2000 * MS);
@@ -166,7 +166,7 @@ fn narrow_and_distant(seed: u64) -> Setup {
     let follower_distance = 6_654 * US;
     let mut setup = Setup { len: 4_000, follower_distance, ..Setup::new(seed, 1, Duration::ZERO) };
     (setup.world.network.bandwidth, setup.world.network.queue_max) = (Some(22_000_000), 300_000);
-    (setup.datagram_time, setup.world.client.give_up) = (Duration::ZERO, 600 * MS);
+    (setup.datagram_time, setup.world.client.timeout) = (Duration::ZERO, 600 * MS);
     setup.as_shipped()
 }
 
@@ -205,18 +205,18 @@ fn a_client_does_not_take_the_copies_of_its_earlier_requests_for_a_queue() {
 /// narrow link.
 #[test]
 fn a_client_does_not_take_its_own_bursts_for_a_queue() {
-    assert_link_is_used(&Setup { kind: Kind::Read, ..narrow_and_distant(1) }, 660.0);
+    assert_link_is_used(&Setup { class: Class::Read, ..narrow_and_distant(1) }, 660.0);
 }
 
 /// Timeout of the clients in [`overloaded_processors`].
 const INTERVAL: Duration = Duration::from_millis(600);
 
 /// Lets 32 clients offer ten times as much as the processors can do without bundles.
-fn overloaded_processors(seed: u64, kind: Kind, datagram_micros: u64, rate: f64) -> (Experiment, [Flow; 1]) {
+fn overloaded_processors(seed: u64, class: Class, datagram_micros: u64, rate: f64) -> (Experiment, [Flow; 1]) {
     let datagram_time = Duration::from_micros(datagram_micros);
-    let mut setup = Setup { kind, datagram_time, ..Setup::new(seed, 32, Duration::ZERO) }.as_shipped();
+    let mut setup = Setup { class, datagram_time, ..Setup::new(seed, 32, Duration::ZERO) }.as_shipped();
     let world = &mut setup.world;
-    (world.read_at_once, world.client.give_up, world.client.direct_reads) = (8, INTERVAL, false);
+    (world.read_at_once, world.client.timeout, world.client.direct_reads) = (8, INTERVAL, false);
     world.client.session_expiry = Some(SECOND);
     (Experiment::new(&setup), [setup.flow(Pace::Rate(rate))])
 }
@@ -226,15 +226,15 @@ fn overloaded_processors(seed: u64, kind: Kind, datagram_micros: u64, rate: f64)
 #[test]
 #[ignore = "second tier"]
 fn clients_do_not_split_into_those_with_bundles_and_those_without() {
-    for (kind, datagram_micros, rate) in [(Kind::Read, 179, 23_250.0), (Kind::Write, 224, 17_070.0)] {
-        let (mut experiment, flows) = overloaded_processors(1, kind, datagram_micros, rate);
+    for (class, datagram_micros, rate) in [(Class::Read, 179, 23_250.0), (Class::Write, 224, 17_070.0)] {
+        let (mut experiment, flows) = overloaded_processors(1, class, datagram_micros, rate);
         experiment.offer(&flows, 5 * INTERVAL);
         let bundles = |experiment: &Experiment| -> Vec<u64> {
             experiment.world().clients().iter().map(|client| client.counters().bundles_sent).collect()
         };
         let before = bundles(&experiment);
         experiment.offer(&flows, 3 * INTERVAL);
-        assert!(bundles(&experiment).iter().zip(&before).all(|(after, before)| after > before), "{kind:?}");
+        assert!(bundles(&experiment).iter().zip(&before).all(|(after, before)| after > before), "{class:?}");
         // A client may pause for 1.5 s after a bundle, so shares are equal only over several pauses.
         let span = experiment.offer(&flows, 8 * INTERVAL);
         let measured = experiment.measure(&span, 0);
@@ -245,7 +245,7 @@ fn clients_do_not_split_into_those_with_bundles_and_those_without() {
 /// §9: a sudden overload never stops all replies. The same seeds had 0.6 s without any.
 #[test]
 fn a_sudden_overload_does_not_stop_all_answers() {
-    let (mut experiment, flows) = overloaded_processors(1, Kind::Read, 179, 23_250.0);
+    let (mut experiment, flows) = overloaded_processors(1, Class::Read, 179, 23_250.0);
     for _ in 0..10 {
         let span = experiment.offer(&flows, INTERVAL / 3);
         assert!(experiment.measure(&span, 0).answered() > 0, "no operation is answered in {span:?}");

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::common::{Cluster, MS, SECOND, US, call, cluster_of, converge, kind_of};
+use crate::common::{Cluster, MS, SECOND, US, call, class_of, cluster_of, converge};
 use hovercraft_core::client::AROUND_GATEWAY_AFTER;
 use hovercraft_multicast::gateway::GatewayConfig;
 use prerequisites::sample;
@@ -24,7 +24,7 @@ fn answered(world: &mut Cluster, clients: usize, each: u64) -> u64 {
     for _ in 0..each {
         for client in 0..clients {
             let request = Add(1, 1);
-            world.client_mut(client).submit(kind_of(request), request.encode());
+            world.client_mut(client).submit(class_of(request), request.encode());
         }
     }
     let mut sum = 0;
@@ -99,7 +99,7 @@ fn credits_held_by_a_dead_replier_return() {
     let victim = (1..=3).find(|id| *id != leader).unwrap();
     world.network_mut().lose_when(move |flight| flight.from == Party::Node(victim) && flight.what == "feedback");
     for client in 0..4 {
-        world.client_mut(client).submit(kind_of(Add(1, 1)), Add(1, 1).encode());
+        world.client_mut(client).submit(class_of(Add(1, 1)), Add(1, 1).encode());
     }
     world.run_for(50 * US);
     world.node_mut(victim).kill();

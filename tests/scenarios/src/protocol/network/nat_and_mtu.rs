@@ -3,7 +3,7 @@
 use hovercraft_core::client::AROUND_GATEWAY_AFTER;
 use hovercraft_multicast::gateway::GatewayConfig;
 use lab::Scenario;
-use r2p2::client::{Kind, Outcome};
+use r2p2::client::{Class, Outcome};
 use simulator::Party;
 use simulator::registers::Request::{Add, Get};
 use simulator::world::Nat;
@@ -117,7 +117,7 @@ fn followers_of_a_deaf_leader_refuse_a_long_request_soon() {
     let leader = s.elect();
     assert_eq!(s.add(1, 1), 1);
     s.lose("request").to(leader);
-    s.client_mut(0).submit(Kind::Write, vec![0; 3_001]);
+    s.client_mut(0).submit(Class::Write, vec![0; 3_001]);
     s.run_for(500 * MS);
     assert_eq!(
         s.client_mut(0).take_completions().pop().map(|(_, done)| done.outcome),

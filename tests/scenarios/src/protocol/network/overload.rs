@@ -12,7 +12,7 @@ use hovercraft_core::consensus::Role;
 use hovercraft_core::node::{STALL_MAX, StatusReport, Waits};
 use lab::Scenario;
 use lab::scenario::Setup;
-use r2p2::client::{Kind, Route};
+use r2p2::client::{Class, Route};
 use simulator::registers::Request::Add;
 use simulator::world::DiskConfig;
 use simulator::{Latency, Party};
@@ -57,7 +57,7 @@ fn offer(s: &mut Scenario, (clients, each): (usize, usize), len: usize, tenths: 
             for client in 0..clients {
                 s.client_mut(client).take_completions();
                 let missing = each.saturating_sub(s.client(client).outstanding());
-                s.client(client).begin_many(missing, (Kind::Write, body.clone()));
+                s.client(client).begin_many(missing, (Class::Write, body.clone()));
             }
             s.run_for(MS);
         }

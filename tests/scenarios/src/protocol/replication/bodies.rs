@@ -156,7 +156,7 @@ fn outdated_forward_ids_do_not_delay_a_deaf_leader() {
     s.lose("request").to(leader);
     let forward_ids = s.hold("forward_ids");
     for _ in 0..10 {
-        let ticket = s.client_mut(0).submit(r2p2::client::Kind::Write, Add(1, 1).encode());
+        let ticket = s.client_mut(0).submit(r2p2::client::Class::Write, Add(1, 1).encode());
         s.client_mut(0).cancel(ticket);
     }
     // Longer than requests stay in an unordered set.

@@ -9,7 +9,7 @@ use hovercraft_core::{Class, Context, Mode, QueryContext, Reply, StateMachine};
 use lab::Scenario;
 use lab::overload::{self, Experiment, Pace};
 use prerequisites::sample;
-use r2p2::client::{Kind, Outcome};
+use r2p2::client::Outcome;
 use simulator::{NetworkConfig, Party, WorldConfig};
 
 use crate::common::{MS, last};
@@ -22,9 +22,9 @@ impl StateMachine for Ballast {
         Class::Write
     }
 
-    fn apply(&mut self, _: &mut Context<'_>, _: &Bytes, _: &mut Reply) {}
+    fn apply(&mut self, _: &Bytes, _: &mut Context<'_>, _: &mut Reply) {}
 
-    fn query(&self, _: &QueryContext, _: &Bytes, _: &mut Reply) {}
+    fn query(&self, _: &Bytes, _: &QueryContext, _: &mut Reply) {}
 
     fn state_hash(&self) -> Option<u64> {
         Some(0)
@@ -63,7 +63,7 @@ fn body(len: usize) -> Bytes {
 fn write(s: &mut Scenario, count: usize, len: usize) {
     for done in (0..count).step_by(10) {
         let count = (count - done).min(10);
-        s.client(0).begin_many(count, (Kind::Write, body(len)));
+        s.client(0).begin_many(count, (Class::Write, body(len)));
         s.client(0).end(count);
     }
 }
@@ -78,7 +78,7 @@ fn load(
 ) -> (Duration, Vec<Duration>) {
     let (begun, mut latencies) = (s.now(), Vec::new());
     while s.now().since(begun) < millis * MS && !is_done(s) {
-        s.client(0).begin_many(count, (Kind::Write, body(len)));
+        s.client(0).begin_many(count, (Class::Write, body(len)));
         s.run_for(MS);
         for (at, completion) in s.client_mut(0).take_completions() {
             assert!(matches!(completion.outcome, Outcome::Ok(_)), "{completion:?}");
@@ -239,7 +239,7 @@ fn long_bodies_pass_a_queue_that_is_shorter_than_one_of_them() {
 fn a_follower_that_was_only_unheard_is_sent_no_long_bodies() {
     let (mut s, [leader, _, unheard]) = cluster(0, |_| {});
     let (appends, acks) = (s.lose("append").to(unheard), s.lose("*").from(unheard));
-    s.client(0).begin_many(20, (Kind::Write, body(50_000)));
+    s.client(0).begin_many(20, (Class::Write, body(50_000)));
     s.run_for(100 * MS);
     let fragments = s.watch("fragment").from(leader);
     [appends, acks].iter().for_each(|rule| s.stop(rule));
@@ -266,7 +266,7 @@ fn a_long_body_that_only_the_leader_has_soon_reaches_eight_followers() {
     let (mut s, leader, followers) = nine_with_deaf_followers();
     for _ in 0..10 {
         let index = s.last(leader) + 1;
-        s.client(0).begin((Kind::Write, body(60_000)));
+        s.client(0).begin((Class::Write, body(60_000)));
         s.run_for(200 * MS);
         assert_eq!(followers.map(|id| s.last(id) >= index), [true; 8]);
     }
@@ -359,7 +359,7 @@ fn a_distant_majority_or_slow_disks_do_not_limit_the_rate_of_writes() {
 fn the_queues_of_slow_nodes_stay_short() {
     let (mut s, cast @ [leader, ..]) = cluster(0, |_| {});
     cast.into_iter().for_each(|id| s.host_mut(id).settings_mut().service_time = MS);
-    s.client(0).begin_many(800, (Kind::Write, body(20)));
+    s.client(0).begin_many(800, (Class::Write, body(20)));
     let mut longest = 0;
     for _ in 0..70 {
         s.run_for(10 * MS);
@@ -384,7 +384,7 @@ fn an_overtaken_piece_of_a_long_body_is_fetched_again_at_once() {
         s.converge();
     }
     let (lost, index) = (s.lose("fragment").to(far).first(1), s.last(leader) + 1);
-    s.client(0).begin((Kind::Write, body(60_000)));
+    s.client(0).begin((Class::Write, body(60_000)));
     s.until("a part of a piece is lost", |_| lost.hits() > 0);
     s.within(36 * MS, "the follower has the entry", |world| {
         world.node(far).is_some_and(|node| node.consensus().log().last() >= index)
@@ -395,7 +395,7 @@ fn an_overtaken_piece_of_a_long_body_is_fetched_again_at_once() {
 fn narrow_links() -> overload::Setup {
     let mut setup = overload::Setup { len: 4000, ..overload::Setup::new(1, 16, Duration::ZERO) };
     (setup.world.network.bandwidth, setup.world.network.queue_max) = (Some(20_000_000), 400_000);
-    (setup.world.node.durable, setup.world.client.give_up) = (true, 1000 * MS);
+    (setup.world.node.durable, setup.world.client.timeout) = (true, 1000 * MS);
     setup
 }
 

@@ -1,11 +1,11 @@
 //! The normal case and its repair mechanisms on whole simulated clusters (protocol.md §5, §7).
 
 use crate::common::{
-    MS, SECOND, US, begin, call, cluster, cluster_of, converge, counters, drain, jitter, kind_of, value,
+    MS, SECOND, US, begin, call, class_of, cluster, cluster_of, converge, counters, drain, jitter, value,
 };
 use hovercraft_core::{Mode, Timing};
 use prerequisites::sample;
-use r2p2::client::{Kind, Outcome};
+use r2p2::client::{Class, Outcome};
 use simulator::NetworkConfig;
 use simulator::Registers;
 use simulator::registers::Request::{Add, Get};
@@ -40,7 +40,7 @@ fn nodes_share_the_replies_evenly_and_each_read_runs_once() {
     while tickets < operations {
         for _ in 0..30 {
             let request = if tickets % 2 == 0 { Get(1) } else { Add(1, 1) };
-            world.client_mut(0).submit(kind_of(request), request.encode());
+            world.client_mut(0).submit(class_of(request), request.encode());
             tickets += 1;
         }
         world.run_for(2 * MS);
@@ -153,7 +153,7 @@ fn no_write_is_lost_when_the_leader_is_killed() {
 
 #[test]
 fn without_a_majority_outcomes_are_unknown() {
-    let mut world = cluster(3, |config| config.client.give_up = SECOND);
+    let mut world = cluster(3, |config| config.client.timeout = SECOND);
     let leader = world.elect();
     assert_eq!(call(&mut world, 0, Add(1, 1)), 1);
     for id in (1..=3).filter(|id| *id != leader) {
@@ -227,7 +227,7 @@ fn multi_packet_requests_survive_loss_and_reordering() {
     for round in 1..=30 {
         let mut body = Add(1, 1).encode().to_vec();
         body.resize(20_000, 0xa5);
-        world.client_mut(0).submit(Kind::Write, body);
+        world.client_mut(0).submit(Class::Write, body);
         assert_eq!(value(&drain(&mut world, 0, 1)[0]), round);
     }
     converge(&mut world);
@@ -243,7 +243,7 @@ fn a_request_longer_than_the_limit_is_refused() {
     for (len, fits) in [(3000, true), (3001, false)] {
         let mut body = Add(1, 1).encode().to_vec();
         body.resize(len, 0);
-        world.client_mut(0).submit(Kind::Write, body);
+        world.client_mut(0).submit(Class::Write, body);
         let outcome = drain(&mut world, 0, 1).remove(0).outcome;
         match outcome {
             Outcome::Ok(_) => assert!(fits, "{len}"),

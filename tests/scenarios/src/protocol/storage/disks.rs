@@ -1,7 +1,7 @@
 //! The journal as a part of the log (protocol.md §7.4), and damage on the disk of a running node
 //! (§7.5).
 
-use r2p2::client::Kind;
+use r2p2::client::Class;
 use simulator::registers::Request;
 use simulator::{Registers, World};
 
@@ -26,7 +26,7 @@ pub(super) fn add(world: &mut Cluster, times: usize, len: usize) {
         for _ in 0..20 {
             let mut request = Request::Add(1, 1).encode().to_vec();
             request.resize(len.max(request.len()), 0);
-            world.client_mut(0).submit(Kind::Write, request);
+            world.client_mut(0).submit(Class::Write, request);
         }
         drain(world, 0, 20);
     }

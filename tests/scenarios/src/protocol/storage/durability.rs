@@ -7,7 +7,7 @@ use crate::common::{Cluster, MS, SECOND, US, begin, call, converge, counters, dr
 use hovercraft_core::Mode;
 use hovercraft_core::node::StopReason;
 use prerequisites::sample;
-use r2p2::client::Kind;
+use r2p2::client::Class;
 use simulator::Party;
 use simulator::registers::Request::{Add, Get};
 use simulator::world::{DiskConfig, DiskFault};
@@ -47,7 +47,7 @@ fn no_write_is_lost_when_all_nodes_die_at_once() {
         let mut world = durable(seed, 3, |config| {
             config.clients = 3;
             config.disk = DiskConfig { latency: 300 * US, jitter: 600 * US };
-            config.client.give_up = 1000 * SECOND;
+            config.client.timeout = 1000 * SECOND;
         });
         world.elect();
         for round in 0..4 {
@@ -79,7 +79,7 @@ fn writes_survive_a_crash_of_a_node_at_any_step() {
         for leads in [true, false] {
             let mut world = durable(u64::from(step), 3, |config| {
                 config.clients = 2;
-                config.client.give_up = 1000 * SECOND;
+                config.client.timeout = 1000 * SECOND;
             });
             let leader = world.elect();
             let victim = if leads { leader } else { leader % 3 + 1 };
@@ -148,7 +148,7 @@ fn a_node_with_a_full_disk_stops_with_the_reason_and_the_group_continues() {
 
 #[test]
 fn a_majority_with_broken_disks_stops_the_group_without_losing_writes() {
-    let mut world = durable(1, 3, |config| config.client.give_up = 1000 * SECOND);
+    let mut world = durable(1, 3, |config| config.client.timeout = 1000 * SECOND);
     world.elect();
     call(&mut world, 0, Add(1, 1));
     for id in 1..=2 {
@@ -215,7 +215,7 @@ fn a_restarted_node_executes_its_log_without_answering() {
 /// election timeout.
 #[test]
 fn slow_disks_cause_no_elections() {
-    let mut world = durable(1, 3, |config| config.client.give_up = 1000 * SECOND);
+    let mut world = durable(1, 3, |config| config.client.timeout = 1000 * SECOND);
     let leader = world.elect();
     world.cluster_mut().set_disks(DiskConfig { latency: 60 * MS, jitter: 40 * MS });
     let term = term_of(&world, leader);
@@ -232,7 +232,7 @@ fn slow_disks_cause_no_elections() {
 fn a_leader_whose_disk_hangs_transfers_leadership() {
     let mut world = durable(1, 3, |config| {
         config.node.limits.window_entries_max = 4;
-        config.client.give_up = 1000 * SECOND;
+        config.client.timeout = 1000 * SECOND;
     });
     let leader = world.elect();
     call(&mut world, 0, Add(1, 1));
@@ -274,7 +274,7 @@ fn a_follower_whose_disk_hangs_keeps_to_its_memory_limits() {
     let mut world = durable(1, 3, |config| {
         config.node.limits.retention.bytes_max = BYTES;
         config.node.limits.window_bytes_max = BYTES;
-        config.client.give_up = 1000 * SECOND;
+        config.client.timeout = 1000 * SECOND;
     });
     let leader = world.elect();
     let hangs = leader % 3 + 1;
@@ -284,13 +284,13 @@ fn a_follower_whose_disk_hangs_keeps_to_its_memory_limits() {
         body
     };
     for _ in 0..30 {
-        world.client_mut(0).submit(Kind::Write, large(1));
+        world.client_mut(0).submit(Class::Write, large(1));
         drain(&mut world, 0, 1);
     }
     world.host_mut(hangs).volume_mut().set_speed(DiskConfig { latency: 10_000 * SECOND, jitter: Duration::ZERO });
     let mut most = 0;
     for _ in 0..200 {
-        world.client_mut(0).submit(Kind::Write, large(1));
+        world.client_mut(0).submit(Class::Write, large(1));
         drain(&mut world, 0, 1);
         most = most.max(world.node(hangs).unwrap().consensus().log().bytes());
     }

@@ -2,13 +2,13 @@
 
 use bytes::Bytes;
 use hovercraft_core::Mode;
-use hovercraft_core::applier::OVER_QUOTA;
 use hovercraft_core::node::QuotaStatus;
+use hovercraft_core::reasons::OVER_QUOTA;
 use hovercraft_core::service::{KEY_EXPIRY, Typed, decode, encode, with_key};
 use lab::Scenario;
 use lab::blobs::Blobs;
 use lab::blobs::Request::{self, Clear, Count, Delete, Put};
-use r2p2::client::{Kind, NotExecuted, Outcome};
+use r2p2::client::{Class, NotExecuted, Outcome};
 use r2p2::wire::BUNDLE_MAX;
 use simulator::WorldConfig;
 
@@ -44,13 +44,13 @@ fn rows(outcome: Outcome) -> Option<u64> {
 }
 
 fn call(s: &mut Scenario, body: Bytes) -> Option<u64> {
-    let outcome = s.client(0).call((Kind::Write, body));
+    let outcome = s.client(0).call((Class::Write, body));
     s.run_for(10 * MS);
     rows(outcome)
 }
 
 fn call_together(s: &mut Scenario, requests: &[Request]) -> Vec<Option<u64>> {
-    s.client(0).begin_together(requests.iter().map(|request| (Kind::Write, encode(request))));
+    s.client(0).begin_together(requests.iter().map(|request| (Class::Write, encode(request))));
     let mut ends = s.client(0).end(requests.len());
     ends.sort_by_key(|end| end.ticket);
     ends.into_iter().map(|end| rows(end.outcome)).collect()
@@ -77,7 +77,7 @@ fn a_sessionless_write_gets_no_reply_and_has_no_effect() {
     call(&mut s, encode(&put(1)));
     set_quota(&mut s, Some(0));
 
-    assert_eq!(s.client(0).call((Kind::Write, encode(&put(2)))), Outcome::Unknown);
+    assert_eq!(s.client(0).call((Class::Write, encode(&put(2)))), Outcome::Unknown);
     assert_eq!(call(&mut s, encode(&Delete(1))), Some(0));
 }
 
@@ -135,13 +135,13 @@ fn a_burst_of_large_writes_overshoots_by_little() {
     });
     set_quota(&mut s, Some(1000));
     for client in 0..CLIENTS {
-        s.client(client).call((Kind::Read, encode(&Count)));
+        s.client(client).call((Class::Read, encode(&Count)));
     }
 
     // All writes reach the leader before it has applied the first one.
     (1..=3).for_each(|id| s.set_sync_time(id, 30 * MS));
     for client in 0..CLIENTS {
-        s.client(client).begin((Kind::Write, encode(&Put(client as u32, "x".repeat(50_000)))));
+        s.client(client).begin((Class::Write, encode(&Put(client as u32, "x".repeat(50_000)))));
     }
     let executed = (0..CLIENTS).filter_map(|client| rows(s.client(client).end(1).remove(0).outcome)).count();
     assert_eq!(executed, (1 << 20) / 50_000);

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use hovercraft_core::{Incarnation, LogIndex};
-use r2p2::client::Kind;
+use r2p2::client::Class;
 use simulator::registers::Request::{Add, Get, Set};
 use simulator::world::{DiskConfig, StoreDamage};
 use simulator::{Registers, World};
@@ -19,7 +19,7 @@ fn others(id: u16) -> (u16, u16) {
 fn write(world: &mut Cluster, len: usize) -> LogIndex {
     let mut request = Add(1, 1).encode().to_vec();
     request.resize(len.max(request.len()), 0);
-    world.client_mut(0).submit(Kind::Write, request);
+    world.client_mut(0).submit(Class::Write, request);
     drain(world, 0, 1);
     world.run_for(30 * MS);
     last(world, world.leader().expect("there is a leader"))

@@ -7,7 +7,6 @@ use hovercraft_core::storage::StorageError;
 use hovercraft_core::table::ByteTable;
 use hovercraft_core::{Class, Context, QueryContext, Reply, StateMachine};
 use r2p2::Instant;
-use r2p2::client::Kind;
 use simulator::World;
 use simulator::world::Squeeze;
 
@@ -25,12 +24,12 @@ impl StateMachine for Tally {
         Class::Write
     }
 
-    fn apply(&mut self, _: &mut Context<'_>, request: &Bytes, _: &mut Reply) {
+    fn apply(&mut self, request: &Bytes, _: &mut Context<'_>, _: &mut Reply) {
         let count = self.0.get(request).map_or(0, |count| count[0]);
         self.0.set(request, &[count + 1]);
     }
 
-    fn query(&self, _: &QueryContext, _: &Bytes, _: &mut Reply) {}
+    fn query(&self, _: &Bytes, _: &QueryContext, _: &mut Reply) {}
 
     fn snapshot(&self) -> Vec<u8> {
         encode(&self.0).into()
@@ -57,7 +56,7 @@ fn cluster() -> World {
 
 fn write(world: &mut World, count: usize) {
     for key in 0..count {
-        world.client_mut(0).submit(Kind::Write, vec![key as u8; 20]);
+        world.client_mut(0).submit(Class::Write, vec![key as u8; 20]);
         drain(world, 0, 1);
         world.run_for(2 * MS);
     }

@@ -28,7 +28,7 @@ fn depose(world: &mut Cluster, leader: u16) -> u16 {
 /// test can run through them quickly.
 fn lengthen_timeouts(config: &mut WorldConfig) {
     config.clients = 2;
-    config.client.give_up = HOUR;
+    config.client.timeout = HOUR;
     config.node.timing.tick = 50 * MS;
     config.node.timing.fresh = 500 * MS;
 }
@@ -151,7 +151,7 @@ fn a_leader_keeps_its_role_although_clocks_drift() {
 #[test]
 fn every_operation_ends_once_although_clocks_jump() {
     for by in [7 * MS, 300 * MS, 20 * SECOND] {
-        let mut world = cluster(3, |config| config.client.give_up = HOUR);
+        let mut world = cluster(3, |config| config.client.timeout = HOUR);
         world.elect();
         let jumping = [Party::Node(1), Party::Node(2), Party::Node(3), Party::Client(0)];
         for party in jumping {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use hovercraft_core::UnixTime;
 use hovercraft_core::service::encode;
-use r2p2::client::Kind;
+use r2p2::client::Class;
 use simulator::Party;
 
 use super::service::{DeskReply, Office, Request, call, desk, last_index, office, submit};
@@ -225,7 +225,7 @@ fn tokens_rise_behind_bundles_although_the_clocks_of_a_new_timeline_are_behind()
     let mut world =
         office(13, |config| (config.node.durable, config.clients, config.client.bundle_max) = (true, 2, 32));
     token(&mut world, 0);
-    world.client_mut(0).submit_together(vec![(Kind::Write, encode(&Request::Time)); 60]);
+    world.client_mut(0).submit_together(vec![(Class::Write, encode(&Request::Time)); 60]);
     world.run_for(100 * MS);
     world.client_mut(0).take_completions();
     let before = token(&mut world, 0).0;

@@ -11,7 +11,7 @@ use hovercraft_core::{
     Class, ClientId, Context, QueryContext, Reply, Service, SessionEnd, StateMachine, Timing, UnixTime,
 };
 use r2p2::Instant;
-use r2p2::client::{Kind, Outcome};
+use r2p2::client::Outcome;
 use serde::{Deserialize, Serialize};
 use simulator::{World, WorldConfig};
 
@@ -155,12 +155,12 @@ impl StateMachine for Hashed {
         Typed::<Desk>::classify(request)
     }
 
-    fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
-        self.0.apply(context, request, reply);
+    fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
+        self.0.apply(request, context, reply);
     }
 
-    fn query(&self, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
-        self.0.query(context, request, reply);
+    fn query(&self, request: &Bytes, context: &QueryContext, reply: &mut Reply) {
+        self.0.query(request, context, reply);
     }
 
     fn timer(&mut self, id: u64, context: &mut Context<'_>) {
@@ -207,7 +207,7 @@ pub(super) fn office(seed: u64, change: impl FnOnce(&mut WorldConfig)) -> Office
 }
 
 pub(super) fn submit(world: &mut Office, client: usize, request: &Request) {
-    world.client_mut(client).submit(Kind::Write, encode(request));
+    world.client_mut(client).submit(Class::Write, encode(request));
 }
 
 pub(super) fn call(world: &mut Office, client: usize, request: &Request) -> DeskReply {

@@ -6,7 +6,7 @@ use hovercraft_core::client::Event;
 use hovercraft_core::service::{decode, encode};
 use hovercraft_core::{ClientId, UnixTime};
 use r2p2::Instant;
-use r2p2::client::{Kind, Outcome};
+use r2p2::client::{Class, Outcome};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use simulator::{NetworkConfig, Party};
@@ -307,7 +307,7 @@ fn messages_are_taken_once_and_in_order_and_timers_are_never_early_or_lost() {
                 1..4 => Request::Tell(number),
                 _ => return,
             };
-            _ = world.client_mut(client).try_submit(Kind::Write, encode(&request));
+            _ = world.client_mut(client).try_submit(Class::Write, encode(&request));
         });
         for client in 0..3 {
             // Opens a session if the last one has ended.
@@ -366,7 +366,7 @@ fn a_lease_never_has_two_holders_as_the_clients_see_it() {
                 if asked[client].is_none() && until[client] <= local && rng.random_bool(0.3) {
                     let request = encode(&Request::Acquire(LEASE_TIME));
                     asked[client] =
-                        world.client_mut(client).try_submit(Kind::Write, request).ok().map(|ticket| (ticket, local));
+                        world.client_mut(client).try_submit(Class::Write, request).ok().map(|ticket| (ticket, local));
                 }
             }
             let holders = (0..3).filter(|client| until[*client] > world.local_now(Party::Client(*client))).count();

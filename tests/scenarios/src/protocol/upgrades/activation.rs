@@ -9,7 +9,7 @@ use hovercraft_core::node::{CommandError, StatusReport, StopReason};
 use hovercraft_core::service::{BoxError, DESCRIPTOR_LEN_MAX, Message, Migration, Versions, decode, encode};
 use hovercraft_core::{Class, Context, IntoStateMachine, Mode, NodeId, QueryContext, Reply, Service, StateMachine};
 use prerequisites::sample;
-use r2p2::client::{Kind, Outcome};
+use r2p2::client::Outcome;
 use serde::{Deserialize, Serialize};
 use simulator::world::Program;
 use simulator::{Party, Registers, World};
@@ -122,7 +122,7 @@ impl Cluster {
     /// Executes a write, and checks its reply.
     fn add(&mut self) {
         self.sum += 7;
-        self.world.client_mut(0).submit(Kind::Write, encode(&7_u64));
+        self.world.client_mut(0).submit(Class::Write, encode(&7_u64));
         let Outcome::Ok(reply) = drain(&mut self.world, 0, 1).remove(0).outcome else { panic!("{:?}", self.world) };
         assert_eq!(decode(&reply), Ok(self.sum));
     }
@@ -373,12 +373,12 @@ impl StateMachine for Verbose {
         Registers::classify(request)
     }
 
-    fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
-        self.0.apply(context, request, reply);
+    fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
+        self.0.apply(request, context, reply);
     }
 
-    fn query(&self, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
-        self.0.query(context, request, reply);
+    fn query(&self, request: &Bytes, context: &QueryContext, reply: &mut Reply) {
+        self.0.query(request, context, reply);
     }
 
     fn snapshot(&self) -> Vec<u8> {

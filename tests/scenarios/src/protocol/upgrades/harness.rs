@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crate::common::{MS, SECOND, config_of, kind_of};
+use crate::common::{MS, SECOND, class_of, config_of};
 use bytes::Bytes;
 use history::History;
 use history::linearizability::{BUDGET_DEFAULT, Model, check};
@@ -48,18 +48,18 @@ impl<const VERSION: u32> StateMachine for Versioned<VERSION> {
         Registers::classify(request)
     }
 
-    fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, reply: &mut Reply) {
+    fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
         self.note(context);
         let request = match Request::decode(request) {
             Some(Request::Add(key, amount)) => Request::Add(key, amount * u64::from(context.version())).encode(),
             _ => request.clone(),
         };
-        self.registers.apply(context, &request, reply);
+        self.registers.apply(&request, context, reply);
     }
 
-    fn query(&self, context: &QueryContext, request: &Bytes, reply: &mut Reply) {
+    fn query(&self, request: &Bytes, context: &QueryContext, reply: &mut Reply) {
         self.note(context);
-        self.registers.query(context, request, reply);
+        self.registers.query(request, context, reply);
     }
 
     fn state_hash(&self) -> Option<u64> {
@@ -149,7 +149,7 @@ impl Upgrade {
         // Clients never pause, so the latency decides how many operations a test costs.
         config.network.latency = crate::common::jitter(1_000);
         config.clients = 3;
-        config.client.give_up = 1000 * SECOND;
+        config.client.timeout = 1000 * SECOND;
         change(&mut config);
         let (clients, journal) = (config.clients, Journal::default());
         let mut programs = vec![Versioned::<1>::program(&journal), Versioned::<2>::program(&journal)];
@@ -207,7 +207,7 @@ impl Upgrade {
             (Op::Add(key, self.number), Request::Add(key as u64, self.number))
         };
         let called = self.history.call(client as u64, self.world.now(), op);
-        let ticket = self.world.client_mut(client).submit(kind_of(request), request.encode());
+        let ticket = self.world.client_mut(client).submit(class_of(request), request.encode());
         self.waiting.insert((client, ticket), called);
     }
 

@@ -11,7 +11,7 @@ use rand::Rng;
 
 use super::config::ClientConfig;
 use super::congestion::{Claim, Length};
-use super::outcome::{Kind, Ticket};
+use super::outcome::{Class, Ticket};
 use crate::message::{MessageHead, write_chosen_packets, write_first_packet, write_later_packets};
 use crate::rtt::RttEstimator;
 use crate::wire::{
@@ -132,7 +132,7 @@ pub(crate) struct Transmission {
 #[derive(Debug)]
 pub(crate) struct Request {
     role: Role,
-    kind: Kind,
+    class: Class,
     rid: u16,
     /// The operations that have not ended, by rising ticket and seq.
     operations: VecDeque<Operation>,
@@ -179,14 +179,14 @@ impl Request {
     pub(crate) const fn new(
         now: Instant,
         role: Role,
-        kind: Kind,
+        class: Class,
         rid: u16,
         wait: Duration,
         operations: VecDeque<Operation>,
     ) -> Self {
         Self {
             role,
-            kind,
+            class,
             rid,
             operations,
             was_answered: false,
@@ -216,8 +216,8 @@ impl Request {
         self.role
     }
 
-    pub(crate) const fn kind(&self) -> Kind {
-        self.kind
+    pub(crate) const fn class(&self) -> Class {
+        self.class
     }
 
     pub(crate) const fn rid(&self) -> u16 {
@@ -272,7 +272,7 @@ impl Request {
     /// request's retransmission state. `operations` must be empty; only its allocation is reused.
     pub(crate) fn detach(&mut self, at: usize, operations: VecDeque<Operation>) -> Self {
         let role = self.role.of(&self.operations[at]);
-        let mut own = Self::new(Instant::ZERO, role, self.kind, self.rid, Duration::ZERO, operations);
+        let mut own = Self::new(Instant::ZERO, role, self.class, self.rid, Duration::ZERO, operations);
         own.copies = self.copies;
         own.operations.extend(self.take(at));
         own.claim = self.settle(1);
@@ -530,7 +530,7 @@ impl Request {
     }
 
     fn policy(&self, config: &ClientConfig) -> Policy {
-        config.policy.unwrap_or(self.kind.policy())
+        config.policy.unwrap_or(self.class.policy())
     }
 
     /// Records that the request was transmitted on `path`. `to_each` is whether it also went to
@@ -616,7 +616,7 @@ mod tests {
     const IN_SESSION: Role = Role::Session { client: 1, seq: 1 };
 
     fn started(role: Role, len: usize) -> Request {
-        let mut request = Request::new(Instant::ZERO, role, Kind::Write, 7, WAIT, VecDeque::new());
+        let mut request = Request::new(Instant::ZERO, role, Class::Write, 7, WAIT, VecDeque::new());
         request.append(Operation::new(Ticket(1), vec![0; len].into(), Instant::ZERO, Instant::ZERO + 10 * WAIT), None);
         request
     }

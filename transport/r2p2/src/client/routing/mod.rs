@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use super::config::{ClientConfig, Route};
 use super::congestion::{Congestion, Length};
-use super::outcome::{Kind, Target, Ticket};
+use super::outcome::{Class, Target, Ticket};
 use super::request::{Destinations, Path, Request, Role};
 use crate::{Address, Instant};
 
@@ -123,7 +123,7 @@ impl Routing {
         }
         // The node that answers a direct read need not be the leader, so it does not become the
         // sticky node.
-        if !config.direct_reads || request.kind() == Kind::Write {
+        if !config.direct_reads || request.class() == Class::Write {
             // No seal covers the source address. A stranger whose copy of a reply arrives first
             // must not get the next requests.
             self.sticky = Some(from).filter(|from| config.nodes.is_empty() || config.nodes.contains(from));
@@ -226,7 +226,7 @@ mod tests {
     const NOW: Instant = Instant::ZERO;
 
     fn write() -> Request {
-        Request::new(NOW, Role::Session { client: 1, seq: 1 }, Kind::Write, 0, Duration::ZERO, [].into())
+        Request::new(NOW, Role::Session { client: 1, seq: 1 }, Class::Write, 0, Duration::ZERO, [].into())
     }
 
     #[test]

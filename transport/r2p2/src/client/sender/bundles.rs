@@ -1,6 +1,6 @@
 //! Decides which operations share a request, which is then called a bundle (protocol.md §3.8).
 //!
-//! The client appends each short operation to the *open* request of its kind (read or write). That
+//! The client appends each short operation to the *open* request of its class (read or write). That
 //! request takes operations until it is full, or until the caller asks for packets to send.
 
 use std::collections::VecDeque;
@@ -9,7 +9,7 @@ use crate::Instant;
 use crate::client::config::ClientConfig;
 use crate::client::congestion::Length;
 use crate::client::ids::RequestId;
-use crate::client::outcome::Kind;
+use crate::client::outcome::Class;
 use crate::client::request::Request;
 use crate::congestion::TARGET_DELAY;
 use crate::wire::ITEM_LEN;
@@ -51,24 +51,24 @@ const KNOWN_LENGTH_TIMEOUTS: u32 = 3;
 /// bundles of short writes always help.
 #[derive(Debug)]
 pub(crate) struct Bundles {
-    /// Requests that have not been sent yet, oldest first, in one queue for each [`Kind`] (read or
+    /// Requests that have not been sent yet, oldest first, in one queue for each [`Class`] (read or
     /// write). New operations are batched into the last request of their queue.
     unsent: [VecDeque<RequestId>; 2],
     /// How many more operations and bytes fit into the unsent request in which the client is
     /// currently batching operations. There is one such request for reads and one for writes,
-    /// indexed by [`Kind`].
+    /// indexed by [`Class`].
     room: [(usize, usize); 2],
     /// Number of operations that are batched in requests not sent yet. Reads and writes are counted
-    /// separately, indexed by [`Kind`].
+    /// separately, indexed by [`Class`].
     gathered: [usize; 2],
     /// Total size in bytes of the operations in all unsent requests. It includes the header that
     /// each operation needs when several share a request.
     len: usize,
     /// Maximum number of operations that the client may pack into its next request. Indexed by
-    /// [`Kind`]: read or write.
+    /// [`Class`]: read or write.
     limits: [usize; 2],
     /// Number of operations to send in separate requests before the client again combines several
-    /// into one request (a bundle). Indexed by [`Kind`]: read or write.
+    /// into one request (a bundle). Indexed by [`Class`]: read or write.
     alone: [u8; 2],
     /// The current burst of replies that each answer a single write instead of a batch: the arrival
     /// time of the first reply, and the number of replies.
@@ -107,30 +107,30 @@ impl Bundles {
         }
     }
 
-    /// Returns the unsent request that collects operations of `kind`, if it has room for an
+    /// Returns the unsent request that collects operations of `class`, if it has room for an
     /// operation of `len` bytes.
     #[inline]
-    pub(super) fn open_request(&self, kind: Kind, len: usize) -> Option<RequestId> {
-        let (operations, bytes) = self.room[kind as usize];
-        self.unsent[kind as usize].back().copied().filter(|_| operations > 0 && ITEM_LEN + len <= bytes)
+    pub(super) fn open_request(&self, class: Class, len: usize) -> Option<RequestId> {
+        let (operations, bytes) = self.room[class as usize];
+        self.unsent[class as usize].back().copied().filter(|_| operations > 0 && ITEM_LEN + len <= bytes)
     }
 
-    /// Makes the new request `id` the one that collects further operations of `kind`.
-    pub(super) fn open(&mut self, id: RequestId, kind: Kind, config: &ClientConfig) {
-        let kind = kind as usize;
+    /// Makes the new request `id` the one that collects further operations of `class`.
+    pub(super) fn open(&mut self, id: RequestId, class: Class, config: &ClientConfig) {
+        let class = class as usize;
         self.cap.1 = self.cap.1.saturating_sub(1);
-        self.room[kind] = (if self.alone[kind] > 0 { 1 } else { self.limit(kind, config) }, bytes_max(config));
-        self.alone[kind] = self.alone[kind].saturating_sub(1);
-        self.unsent[kind].push_back(id);
+        self.room[class] = (if self.alone[class] > 0 { 1 } else { self.limit(class, config) }, bytes_max(config));
+        self.alone[class] = self.alone[class].saturating_sub(1);
+        self.unsent[class].push_back(id);
     }
 
     /// Records that an operation of `len` bytes was appended to the unsent request that collects
-    /// operations of `kind`.
+    /// operations of `class`.
     #[inline]
-    pub(super) const fn appended(&mut self, kind: Kind, len: usize) {
-        let (operations, bytes) = self.room[kind as usize];
-        self.room[kind as usize] = (operations - 1, bytes.saturating_sub(ITEM_LEN + len));
-        self.gathered[kind as usize] += 1;
+    pub(super) const fn appended(&mut self, class: Class, len: usize) {
+        let (operations, bytes) = self.room[class as usize];
+        self.room[class as usize] = (operations - 1, bytes.saturating_sub(ITEM_LEN + len));
+        self.gathered[class as usize] += 1;
         self.len += ITEM_LEN + len;
     }
 
@@ -142,11 +142,11 @@ impl Bundles {
     /// completed. Requests would carry ever fewer operations under overload, when the nodes need
     /// batching most.
     #[inline]
-    pub(super) fn has_seat(&self, kind: Kind, len: usize, config: &ClientConfig) -> bool {
-        let kind = kind as usize;
+    pub(super) fn has_seat(&self, class: Class, len: usize, config: &ClientConfig) -> bool {
+        let class = class as usize;
         self.has_unsent()
-            && self.alone[kind] == 0
-            && self.gathered[kind] < self.limit(kind, config)
+            && self.alone[class] == 0
+            && self.gathered[class] < self.limit(class, config)
             && self.len + ITEM_LEN + len <= bytes_max(config)
     }
 
@@ -169,8 +169,8 @@ impl Bundles {
         self.unsent.iter_mut().find_map(VecDeque::pop_front)
     }
 
-    fn limit(&self, kind: usize, config: &ClientConfig) -> usize {
-        self.limits[kind].min(config.bundle_max).min(if self.cap.1 > 0 { self.cap.0 } else { usize::MAX })
+    fn limit(&self, class: usize, config: &ClientConfig) -> usize {
+        self.limits[class].min(config.bundle_max).min(if self.cap.1 > 0 { self.cap.0 } else { usize::MAX })
     }
 
     /// Returns whether `request`, which has just timed out, must now be split into one request per
@@ -192,7 +192,7 @@ impl Bundles {
     pub(super) fn note_answered(&mut self, request: &mut Request, answered: usize) {
         if request.operations().len() > 1 && !request.was_answered() {
             self.taken(request);
-            self.answered(request.kind(), request.operations().len(), answered);
+            self.answered(request.class(), request.operations().len(), answered);
         }
         request.set_answered();
     }
@@ -242,23 +242,23 @@ impl Bundles {
         let (began, count) = self.burst;
         self.burst = if arrived.since(began) < TARGET_DELAY { (began, count + 1) } else { (arrived, 1) };
         if self.burst.1 >= BURST_MIN {
-            let kind = Kind::Write as usize;
-            (self.limits[kind], self.alone[kind]) = (self.limits[kind].max(2 * self.burst.1), 0);
+            let class = Class::Write as usize;
+            (self.limits[class], self.alone[class]) = (self.limits[class].max(2 * self.burst.1), 0);
         }
     }
 
     /// Adjusts the maximum number of operations that the client batches into one request of this
-    /// `kind` (read or write). A request had `sent` operations, and its first reply answered
+    /// `class` (read or write). A request had `sent` operations, and its first reply answered
     /// `answered` of them. The limit may shrink if that reply was partial, but is always at least
     /// twice `answered`.
-    pub(crate) fn answered(&mut self, kind: Kind, sent: usize, answered: usize) {
-        let limit = &mut self.limits[kind as usize];
+    pub(crate) fn answered(&mut self, class: Class, sent: usize, answered: usize) {
+        let limit = &mut self.limits[class as usize];
         // A node also parts replies by chance, when it looks at its network. So one of them takes
         // only a quarter.
         let kept = if answered >= sent { *limit } else { *limit * 3 / 4 };
         *limit = kept.max(2 * answered).max(LIMIT_MIN);
         if answered < LIMIT_MIN && *limit == LIMIT_MIN {
-            self.alone[kind as usize] = ALONE_FOR;
+            self.alone[class as usize] = ALONE_FOR;
         }
     }
 }
@@ -308,11 +308,11 @@ mod tests {
         let mut bundles = Bundles::new();
         for shared in [16, 1, 5, 1] {
             for _ in 0..12 {
-                let sent = bundles.limits[Kind::Read as usize];
-                bundles.answered(Kind::Read, sent, shared.min(sent));
+                let sent = bundles.limits[Class::Read as usize];
+                bundles.answered(Class::Read, sent, shared.min(sent));
             }
-            assert_eq!(bundles.limits[Kind::Read as usize], 2 * shared);
-            assert_eq!(bundles.limits[Kind::Write as usize], LIMIT_MIN);
+            assert_eq!(bundles.limits[Class::Read as usize], 2 * shared);
+            assert_eq!(bundles.limits[Class::Write as usize], LIMIT_MIN);
         }
     }
 }

@@ -22,7 +22,7 @@ use super::config::ClientConfig;
 use super::congestion::{Congestion, Length, Sample};
 use super::context::{Context, Datagram};
 use super::ids::RequestId;
-use super::outcome::{Completion, Kind, NotExecuted, Outcome, Target, Ticket};
+use super::outcome::{Class, Completion, NotExecuted, Outcome, Target, Ticket};
 use super::request::{Destinations, Operation, Part, Path, Request, Role, Transmission};
 use super::routing::{Paths, Routing};
 use super::session::{COLLECTED_FOR, Sessions};
@@ -101,12 +101,12 @@ impl Sender {
     pub(crate) fn admits(
         &mut self,
         now: Instant,
-        kind: Kind,
+        class: Class,
         length: Length,
         len: usize,
         config: &ClientConfig,
     ) -> bool {
-        self.congestion.admits(now, length, len) || self.bundles.has_seat(kind, len, config)
+        self.congestion.admits(now, length, len) || self.bundles.has_seat(class, len, config)
     }
 
     /// Puts an operation of the application in flight. The operation gets its session's next
@@ -117,7 +117,7 @@ impl Sender {
     pub(crate) fn send_operation(
         &mut self,
         now: Instant,
-        kind: Kind,
+        class: Class,
         mut operation: Operation,
         sessions: &mut Sessions,
         cx: &mut Context,
@@ -132,24 +132,24 @@ impl Sender {
 
         let len = operation.body.len();
         let length = Length::of(len, &cx.config);
-        self.congestion.note_wait(now, operation.submitted, cx.config.give_up);
+        self.congestion.note_wait(now, operation.submitted, cx.config.timeout);
         let claim = self.congestion.claim(now, length, len, self.paths.copies(&cx.config), operation.deadline);
 
         if cx.config.bundle_max == 1 || length == Length::Long || !role.has_session() {
-            let id = self.start(now, operation.ticket, role, kind, sessions, &cx.config);
+            let id = self.start(now, operation.ticket, role, class, sessions, &cx.config);
             self.requests.append(id, operation, claim);
             self.send_first_copy(now, id, sessions, cx);
             return;
         }
 
-        let open = self.bundles.open_request(kind, len);
+        let open = self.bundles.open_request(class, len);
         let id =
             open.filter(|id| self.requests.find(*id).is_some_and(|open| open.can_name(role))).unwrap_or_else(|| {
-                let id = self.start(now, operation.ticket, role, kind, sessions, &cx.config);
-                self.bundles.open(id, kind, &cx.config);
+                let id = self.start(now, operation.ticket, role, class, sessions, &cx.config);
+                self.bundles.open(id, class, &cx.config);
                 id
             });
-        self.bundles.appended(kind, len);
+        self.bundles.appended(class, len);
         self.requests.append(id, operation, claim);
     }
 
@@ -159,12 +159,12 @@ impl Sender {
         &mut self,
         now: Instant,
         role: Role,
-        kind: Kind,
+        class: Class,
         operation: Operation,
         sessions: &Sessions,
         cx: &mut Context,
     ) -> RequestId {
-        let id = self.start(now, operation.ticket, role, kind, sessions, &cx.config);
+        let id = self.start(now, operation.ticket, role, class, sessions, &cx.config);
         self.requests.append(id, operation, None);
         self.send_first_copy(now, id, sessions, cx);
         id
@@ -227,7 +227,7 @@ impl Sender {
         now: Instant,
         ticket: Ticket,
         role: Role,
-        kind: Kind,
+        class: Class,
         sessions: &Sessions,
         config: &ClientConfig,
     ) -> RequestId {
@@ -241,7 +241,7 @@ impl Sender {
         } else if role.is_admin() {
             wait = wait.max(self.admin_wait);
         }
-        self.requests.start(now, ticket, role, kind, wait)
+        self.requests.start(now, ticket, role, class, wait)
     }
 
     #[inline]
@@ -259,7 +259,7 @@ impl Sender {
 
         let is_direct = cx.config.direct_reads
             && request.attempts() == 0
-            && request.kind() == Kind::Read
+            && request.class() == Class::Read
             && (!cx.config.orders_lone_reads
                 || !is_alone
                 || self.congestion.sees_overload(now)
@@ -486,7 +486,7 @@ impl Sender {
     /// Records that the request `id` got a response of its own while other operations were held.
     #[inline]
     pub(crate) fn note_answered_alone(&mut self, id: RequestId, response: &Response<'_>, config: &ClientConfig) {
-        if self.requests.find(id).is_some_and(|request| request.is_short() && request.kind() == Kind::Write) {
+        if self.requests.find(id).is_some_and(|request| request.is_short() && request.class() == Class::Write) {
             self.bundles.answered_alone(response.arrived, response.len, config);
         }
     }

@@ -7,7 +7,7 @@ use super::rids::Rids;
 use crate::Instant;
 use crate::client::congestion::Claim;
 use crate::client::ids::{RequestId, SLOTS_MAX};
-use crate::client::outcome::{Kind, Ticket};
+use crate::client::outcome::{Class, Ticket};
 use crate::client::request::{Operation, Request, Role};
 
 /// The requests in flight. Each has a 16-bit id on the wire (`rid`), and a timer that starts with
@@ -91,11 +91,18 @@ impl Requests {
     /// Stores an empty request for the operation `ticket`, which the caller then
     /// [appends](Self::append). `wait` is the first retransmission timeout.
     #[inline]
-    pub(super) fn start(&mut self, now: Instant, ticket: Ticket, role: Role, kind: Kind, wait: Duration) -> RequestId {
+    pub(super) fn start(
+        &mut self,
+        now: Instant,
+        ticket: Ticket,
+        role: Role,
+        class: Class,
+        wait: Duration,
+    ) -> RequestId {
         let (id, operations) = self.reserve(ticket);
         let rid = self.rids.allocate(id);
         verify!(rid.is_some(), "at most half of all rids are in flight");
-        self.slots[id.slot()].request = Some(Request::new(now, role, kind, rid.unwrap_or(0), wait, operations));
+        self.slots[id.slot()].request = Some(Request::new(now, role, class, rid.unwrap_or(0), wait, operations));
         id
     }
 
@@ -368,7 +375,7 @@ mod tests {
     /// Sends a request whose operations have these numbers as ticket, seq and deadline.
     fn send(requests: &mut Requests, seqs: &[u64]) -> RequestId {
         let role = Role::Session { client: 1, seq: seqs[0] };
-        let id = requests.start(Instant::ZERO, Ticket(seqs[0]), role, Kind::Read, Duration::ZERO);
+        let id = requests.start(Instant::ZERO, Ticket(seqs[0]), role, Class::Read, Duration::ZERO);
         for &seq in seqs {
             let operation = Operation::new(Ticket(seq), "".into(), Instant::ZERO, Instant::from_nanos(seq));
             requests.append(id, Operation { seq, ..operation }, None);

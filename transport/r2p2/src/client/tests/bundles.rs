@@ -9,8 +9,8 @@ fn bundling() -> ClientConfig {
 
 impl World {
     /// Submits operations in one turn.
-    fn submit_all(&mut self, kinds: &[Kind]) -> Vec<Ticket> {
-        let tickets = kinds.iter().map(|kind| self.client.submit(self.now, *kind, "x".into()).unwrap()).collect();
+    fn submit_all(&mut self, kinds: &[Class]) -> Vec<Ticket> {
+        let tickets = kinds.iter().map(|class| self.client.submit(self.now, *class, "x".into()).unwrap()).collect();
         self.drain();
         tickets
     }
@@ -18,7 +18,7 @@ impl World {
     /// Returns a world whose client has learned that `count` writes can share a reply.
     fn bundling(count: usize) -> Self {
         let mut world = Self::open(bundling());
-        world.client.sender.bundles_mut().answered(Kind::Write, count, count);
+        world.client.sender.bundles_mut().answered(Class::Write, count, count);
         world
     }
 
@@ -62,7 +62,7 @@ fn a_lone_operation_leaves_at_once_as_without_bundles() {
 #[test]
 fn each_operation_of_a_bundle_has_its_own_outcome() {
     let mut world = World::bundling(3);
-    let tickets = world.submit_all(&[Kind::Write; 3]);
+    let tickets = world.submit_all(&[Class::Write; 3]);
     let request = world.only_sent();
     world.answer_some(&request, 0..3);
     let done: Vec<_> = world.done().into_iter().map(|done| (done.ticket, done.outcome, done.attempts)).collect();
@@ -75,7 +75,7 @@ fn each_operation_of_a_bundle_has_its_own_outcome() {
 #[test]
 fn reads_do_not_travel_with_writes() {
     let mut world = World::open(bundling());
-    world.submit_all(&[Kind::Write, Kind::Read, Kind::Write, Kind::Read]);
+    world.submit_all(&[Class::Write, Class::Read, Class::Write, Class::Read]);
     assert_eq!(world.seqs_sent(), [[2, 4], [1, 3]]);
 }
 
@@ -83,7 +83,7 @@ fn reads_do_not_travel_with_writes() {
 fn bundles_grow_while_their_replies_share_a_packet() {
     let (mut world, mut sizes) = (World::open(bundling()), Vec::new());
     for _ in 0..4 {
-        world.submit_all(&[Kind::Write; 32]);
+        world.submit_all(&[Class::Write; 32]);
         let sent = world.sent();
         sizes.push(sent[0].operations().len());
         sent.iter().for_each(|request| world.answer_some(request, 0..request.operations().len()));
@@ -103,7 +103,7 @@ fn a_bundle_needs_room_only_for_its_first_operation_and_its_client_then_pauses()
         world.client_has_reply(&request, b"");
         world.run_to(world.client.paused_until().max(world.now) + ms(1));
     }
-    world.submit_all(&[Kind::Write; 20]);
+    world.submit_all(&[Class::Write; 20]);
     let request = world.only_sent();
     assert_eq!((request.operations().len(), world.client.held()), (8, 12));
     world.pass(ms(1));
@@ -114,9 +114,9 @@ fn a_bundle_needs_room_only_for_its_first_operation_and_its_client_then_pauses()
 #[test]
 fn held_operations_of_one_kind_leave_in_their_order() {
     let mut world = World::bundling(4);
-    let kinds = [Kind::Write, Kind::Write, Kind::Read].repeat(60);
-    for (number, kind) in (0_u8..).zip(&kinds) {
-        world.client.submit(world.now, *kind, vec![number].into()).unwrap();
+    let kinds = [Class::Write, Class::Write, Class::Read].repeat(60);
+    for (number, class) in (0_u8..).zip(&kinds) {
+        world.client.submit(world.now, *class, vec![number].into()).unwrap();
     }
     world.drain();
     assert!(world.client.held() > 100);
@@ -131,17 +131,17 @@ fn held_operations_of_one_kind_leave_in_their_order() {
         }
     }
     let (reads, writes): (Vec<u8>, Vec<u8>) =
-        left.iter().partition(|number| kinds[usize::from(**number)] == Kind::Read);
+        left.iter().partition(|number| kinds[usize::from(**number)] == Class::Read);
     assert!(left.len() == kinds.len() && reads.is_sorted() && writes.is_sorted(), "{left:?}");
 }
 
 #[test]
 fn operations_that_are_answered_one_by_one_go_alone() {
     let mut world = World::open(bundling());
-    world.submit_all(&[Kind::Read; 2]);
+    world.submit_all(&[Class::Read; 2]);
     let request = world.only_sent();
     world.answer_some(&request, 0..1);
-    world.submit_all(&[Kind::Read; 2]);
+    world.submit_all(&[Class::Read; 2]);
     assert_eq!(world.seqs_sent(), [[3], [4]]);
 }
 
@@ -149,9 +149,9 @@ fn operations_that_are_answered_one_by_one_go_alone() {
 fn a_bundle_has_one_packet_and_respects_the_limit_of_requests() {
     for (request_max, len, sizes) in [(1 << 20, 600, vec![2, 1]), (100, 40, vec![2, 1]), (100, 50, vec![1, 1, 1])] {
         let mut world = World::open(ClientConfig { request_max, ..bundling() });
-        world.client.sender.bundles_mut().answered(Kind::Write, 3, 3);
+        world.client.sender.bundles_mut().answered(Class::Write, 3, 3);
         for _ in 0..3 {
-            world.client.submit(world.now, Kind::Write, vec![0; len].into()).unwrap();
+            world.client.submit(world.now, Class::Write, vec![0; len].into()).unwrap();
         }
         assert_eq!(world.seqs_sent().iter().map(Vec::len).collect::<Vec<_>>(), sizes);
     }
@@ -160,7 +160,7 @@ fn a_bundle_has_one_packet_and_respects_the_limit_of_requests() {
 #[test]
 fn a_bundle_is_retransmitted_once_and_then_dissolves() {
     let mut world = World::bundling(3);
-    world.submit_all(&[Kind::Write; 3]);
+    world.submit_all(&[Class::Write; 3]);
     let first = world.only_sent();
     world.fire("retransmit request");
     assert_eq!(world.only_sent().payload, first.payload, "the nodes recognise the copy by its bytes");
@@ -170,7 +170,7 @@ fn a_bundle_is_retransmitted_once_and_then_dissolves() {
     assert_eq!(seqs, [[1], [2], [3]]);
     (0..3).for_each(|at| world.answer_some(&first, at..at + 1));
     assert_eq!(world.done().len(), 3);
-    world.submit_all(&[Kind::Write; 4]);
+    world.submit_all(&[Class::Write; 4]);
     // After two timeouts, the group and each node get a copy.
     let mut seqs = world.seqs_sent();
     seqs.dedup();
@@ -180,10 +180,10 @@ fn a_bundle_is_retransmitted_once_and_then_dissolves() {
 #[test]
 fn a_bundle_of_a_length_that_was_answered_dissolves_only_at_its_fourth_timeout() {
     let mut world = World::bundling(2);
-    world.submit_all(&[Kind::Write; 2]);
+    world.submit_all(&[Class::Write; 2]);
     let first = world.only_sent();
     world.answer_some(&first, 0..2);
-    world.submit_all(&[Kind::Write; 2]);
+    world.submit_all(&[Class::Write; 2]);
     world.sent();
     let sizes = [(); 4].map(|()| {
         world.fire("retransmit request");
@@ -195,21 +195,21 @@ fn a_bundle_of_a_length_that_was_answered_dissolves_only_at_its_fourth_timeout()
 #[test]
 fn a_late_reply_to_a_dissolved_bundle_counts_and_leaves_later_bundles_large() {
     let mut world = World::bundling(3);
-    world.submit_all(&[Kind::Write; 3]);
+    world.submit_all(&[Class::Write; 3]);
     let first = world.only_sent();
     (0..2).for_each(|_| world.fire("retransmit request"));
     world.sent();
     world.answer_some(&first, 0..3);
     assert_eq!(world.done().len(), 3);
-    world.submit_all(&[Kind::Write; 4]);
+    world.submit_all(&[Class::Write; 4]);
     assert_eq!(world.seqs_sent()[0], [4, 5, 6, 7]);
 }
 
 #[test]
 fn a_bundle_whose_copy_was_withheld_is_still_retransmitted_as_a_whole() {
     let mut world = World::bundling(2);
-    world.submit_all(&[Kind::Write; 4]);
-    world.submit_all(&[Kind::Write; 2]);
+    world.submit_all(&[Class::Write; 4]);
+    world.submit_all(&[Class::Write; 2]);
     world.run_to(world.now + ms(7));
     world.pass(ms(13));
     world.client.handle_timeout(world.now);
@@ -219,7 +219,7 @@ fn a_bundle_whose_copy_was_withheld_is_still_retransmitted_as_a_whole() {
 #[test]
 fn only_the_unanswered_operations_of_a_bundle_are_repeated() {
     let mut world = World::bundling(4);
-    world.submit_all(&[Kind::Write; 4]);
+    world.submit_all(&[Class::Write; 4]);
     let request = world.only_sent();
     world.answer_some(&request, 1..3);
     world.fire("retransmit request");
@@ -230,7 +230,7 @@ fn only_the_unanswered_operations_of_a_bundle_are_repeated() {
 fn an_operation_that_was_given_up_is_never_sent_again() {
     for (position, rest, first_unacked) in [(0, [[2, 3]], 2), (1, [[1, 3]], 1)] {
         let mut world = World::bundling(3);
-        let tickets = world.submit_all(&[Kind::Write; 3]);
+        let tickets = world.submit_all(&[Class::Write; 3]);
         world.only_sent();
         world.client.cancel(world.now, tickets[position]);
         assert_eq!(world.only_done().outcome, Outcome::Unknown);
@@ -243,7 +243,7 @@ fn an_operation_that_was_given_up_is_never_sent_again() {
 #[test]
 fn an_operation_that_is_cancelled_before_its_turn_ends_is_left_out() {
     let mut world = World::bundling(3);
-    let tickets = [(); 3].map(|()| world.client.submit(world.now, Kind::Write, "x".into()).unwrap());
+    let tickets = [(); 3].map(|()| world.client.submit(world.now, Class::Write, "x".into()).unwrap());
     world.client.cancel(world.now, tickets[0]);
     assert_eq!(world.seqs_sent(), [[2, 3]]);
 }
@@ -252,13 +252,13 @@ fn an_operation_that_is_cancelled_before_its_turn_ends_is_left_out() {
 fn each_operation_of_a_bundle_ends_at_its_own_deadline() {
     let mut world = World::bundling(3);
     world.pass(ms(100));
-    let (now, give_up) = (world.now, config().give_up);
+    let (now, timeout) = (world.now, config().timeout);
     let since = [now - ms(20), now, now - ms(40)];
-    let tickets = since.map(|since| world.client.submit_since(now, since, Kind::Write, "x".into()).unwrap());
+    let tickets = since.map(|since| world.client.submit_since(now, since, Class::Write, "x".into()).unwrap());
     let request = world.only_sent();
-    assert_eq!(request.head.extensions.timing.unwrap().left(), give_up - ms(40));
+    assert_eq!(request.head.extensions.timing.unwrap().left(), timeout - ms(40));
     for at in [2, 0, 1] {
-        world.run_to(since[at] + give_up);
+        world.run_to(since[at] + timeout);
         assert_eq!(world.only_done().ticket, tickets[at]);
     }
 }
@@ -266,10 +266,10 @@ fn each_operation_of_a_bundle_ends_at_its_own_deadline() {
 #[test]
 fn a_deadline_neither_hastens_the_next_copy_nor_leaves_its_operation_in_it() {
     let mut world = World::bundling(3);
-    let give_up = config().give_up;
-    for give_up in [give_up, ms(1), give_up] {
-        world.client.cx.config.give_up = give_up;
-        world.client.submit(world.now, Kind::Write, "x".into()).unwrap();
+    let timeout = config().timeout;
+    for timeout in [timeout, ms(1), timeout] {
+        world.client.cx.config.timeout = timeout;
+        world.client.submit(world.now, Class::Write, "x".into()).unwrap();
     }
     assert_eq!(world.seqs_sent(), [[1, 2, 3]]);
     world.fire("give up operation");
@@ -281,7 +281,7 @@ fn a_deadline_neither_hastens_the_next_copy_nor_leaves_its_operation_in_it() {
 #[test]
 fn long_replies_to_one_bundle_share_its_rid_and_do_not_mix() {
     let mut world = World::bundling(3);
-    let tickets = world.submit_all(&[Kind::Write; 3]);
+    let tickets = world.submit_all(&[Class::Write; 3]);
     let request = world.only_sent();
     let [first, third] = [1, 3].map(|seq| {
         let mut head = reply(&request);
@@ -299,7 +299,7 @@ fn long_replies_to_one_bundle_share_its_rid_and_do_not_mix() {
 fn a_drop_delays_the_whole_bundle_or_only_the_later_operation_that_it_names() {
     for (position, expected) in [(0, vec![vec![1, 2]]), (1, vec![vec![1]])] {
         let mut world = World::bundling(2);
-        world.submit_all(&[Kind::Write; 2]);
+        world.submit_all(&[Class::Write; 2]);
         let request = world.only_sent();
         let mut head = MessageHead { kind: MessageType::Drop, ..reply(&request) };
         head.extensions.session = Some(session(SESSION, position + 1, 1));
@@ -312,7 +312,7 @@ fn a_drop_delays_the_whole_bundle_or_only_the_later_operation_that_it_names() {
 #[test]
 fn a_shared_answer_of_another_session_ends_nothing() {
     let mut world = World::bundling(2);
-    world.submit_all(&[Kind::Write; 2]);
+    world.submit_all(&[Class::Write; 2]);
     let request = world.only_sent();
     let mut head = reply(&request);
     (head.extensions.bundle, head.extensions.session) = (Some(2), Some(session(SESSION + 1, 1, 1)));
@@ -323,7 +323,7 @@ fn a_shared_answer_of_another_session_ends_nothing() {
 #[test]
 fn the_end_of_a_session_follows_the_operations_of_the_same_turn() {
     let mut world = World::bundling(2);
-    (0..2).for_each(|_| _ = world.client.submit(world.now, Kind::Write, "x".into()).unwrap());
+    (0..2).for_each(|_| _ = world.client.submit(world.now, Class::Write, "x".into()).unwrap());
     world.client.close(world.now);
     world.drain();
     assert_eq!(world.seqs_sent()[0], [1, 2]);

@@ -6,7 +6,7 @@ const LONG: usize = 30_000;
 
 impl World {
     fn submit_of(&mut self, len: usize) -> Ticket {
-        self.client.submit(self.now, Kind::Write, vec![0; len].into()).unwrap()
+        self.client.submit(self.now, Class::Write, vec![0; len].into()).unwrap()
     }
 
     /// Answers a request that the servers have held for `held`, behind a queue of `queue` ms.
@@ -82,7 +82,7 @@ fn below_one_operation_the_client_pauses_and_one_calm_answer_shortens_the_pause(
 
 #[test]
 fn an_operation_that_was_held_for_half_of_its_time_is_not_executed() {
-    let mut world = slowed(ClientConfig { give_up: ms(2000), ..config() }, 8);
+    let mut world = slowed(ClientConfig { timeout: ms(2000), ..config() }, 8);
     let submitted = world.now;
     (0..3).for_each(|_| _ = world.submit("a"));
     world.run_to(submitted + ms(1000));
@@ -180,7 +180,7 @@ fn an_outage_leaves_no_long_pause() {
         let mut world = World::open(config());
         for _ in 0..given_up {
             world.submit_of(len);
-            world.run_to(world.now + config().give_up);
+            world.run_to(world.now + config().timeout);
             world.only_done();
         }
         world.submit_of(len);
@@ -236,7 +236,7 @@ fn short_and_long_held_operations_take_turns_by_packets() {
 #[test]
 fn each_copy_states_the_time_until_the_client_gives_up() {
     let mut world = World::open(config());
-    let deadline = world.now + config().give_up;
+    let deadline = world.now + config().timeout;
     world.submit("a");
     for _ in 0..2 {
         let left = world.next_sent().head.extensions.timing.unwrap().left();

@@ -97,7 +97,7 @@ proptest! {
         let config = ClientConfig {
             seq_window,
             outstanding_max,
-            give_up: ms(3000),
+            timeout: ms(3000),
             session_idle: ms(1500),
             fan_out: if sticky { Route::Sticky } else { Route::Group },
             ..config()
@@ -120,7 +120,7 @@ proptest! {
             world.receive(NODES[0], packet);
         }
         prop_assert_eq!(world.client.outstanding(), 1);
-        world.run_to(world.now + config().give_up * 2);
+        world.run_to(world.now + config().timeout * 2);
         prop_assert_eq!(world.done().len(), 1);
     }
 
@@ -139,7 +139,7 @@ proptest! {
             World::new(ClientConfig { sessions, ..config() })
         };
         world.submit("a");
-        world.client.submit(world.now, Kind::Write, vec![1; 2000].into()).unwrap();
+        world.client.submit(world.now, Class::Write, vec![1; 2000].into()).unwrap();
         for sent in world.sent() {
             for packet in packets_of(&reply(&sent), &vec![3; body_len]) {
                 let mut packet = packet.to_vec();
@@ -152,7 +152,7 @@ proptest! {
                 world.receive(NODES[0], &packet);
             }
         }
-        world.run_to(world.now + config().give_up * 2);
+        world.run_to(world.now + config().timeout * 2);
         prop_assert_eq!(world.client.outstanding(), 0);
         prop_assert_eq!(world.done().len(), 2);
     }

@@ -139,13 +139,13 @@ impl World {
     }
 
     fn submit(&mut self, body: &'static str) -> Ticket {
-        let ticket = self.client.submit(self.now, Kind::Write, body.into()).unwrap();
+        let ticket = self.client.submit(self.now, Class::Write, body.into()).unwrap();
         self.drain();
         ticket
     }
 
     fn read(&mut self, body: &'static str) {
-        self.client.submit(self.now, Kind::Read, body.into()).unwrap();
+        self.client.submit(self.now, Class::Read, body.into()).unwrap();
         self.drain();
     }
 

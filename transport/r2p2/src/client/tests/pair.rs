@@ -103,7 +103,7 @@ impl Pair {
             body.resize(3000, b' ');
         }
         let body = Bytes::from(body);
-        let ticket = self.client.submit(self.now, Kind::Write, body.clone()).unwrap();
+        let ticket = self.client.submit(self.now, Class::Write, body.clone()).unwrap();
         self.submitted.push((ticket, body, self.done.len()));
     }
 
@@ -131,7 +131,7 @@ impl Pair {
                     }
                 }
                 ClientOutput::Done(completion) => {
-                    assert!(self.now.since(completion.submitted) <= self.client.config().give_up);
+                    assert!(self.now.since(completion.submitted) <= self.client.config().timeout);
                     self.done.push(completion);
                 }
                 ClientOutput::Timeout(at, _) => break at,

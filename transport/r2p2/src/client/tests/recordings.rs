@@ -45,7 +45,7 @@ fn answers_to_an_earlier_client_with_the_same_seed_complete_nothing() {
 
 #[test]
 fn a_recorded_ack_does_not_divert_a_long_request() {
-    let long = |world: &mut World| _ = world.client.submit(world.now, Kind::Write, vec![7; 3000].into());
+    let long = |world: &mut World| _ = world.client.submit(world.now, Class::Write, vec![7; 3000].into());
     let (recorded, mut world, request) = before_and_after_a_restart(false, long);
     world.receive(NODES[1], &write_ack_for(recorded.head.rid, &opened(&recorded)));
     assert!(world.sent().is_empty());

@@ -205,7 +205,7 @@ fn a_dropped_operation_is_retried_later_with_the_same_seq() {
 fn an_operation_that_is_always_dropped_ends_as_unknown() {
     let mut world = World::open(config());
     world.submit("a");
-    let end = world.now + config().give_up;
+    let end = world.now + config().timeout;
     loop {
         for sent in world.sent() {
             world.drop_packet(&sent);
@@ -224,7 +224,7 @@ fn an_operation_that_is_always_dropped_ends_as_unknown() {
 fn multi_packet_requests_with_a_session_need_no_ack() {
     let mut world = World::open(config());
     let body: Vec<u8> = (0..4000u32).map(|i| i as u8).collect();
-    world.client.submit(world.now, Kind::Read, body.clone().into()).unwrap();
+    world.client.submit(world.now, Class::Read, body.clone().into()).unwrap();
     let sent = world.sent();
     assert_eq!(sent.len(), 3);
     let expected = digest(&crate::DigestKey::default(), Some((SESSION, 1)), &body);

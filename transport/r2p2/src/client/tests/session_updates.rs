@@ -188,7 +188,7 @@ fn a_client_for_one_caller_opens_no_second_session() {
     let last = world.only_sent();
     assert_eq!(update(&last), (0, 2));
     world.answer(&last, NODES[0], b"");
-    world.client.submit(world.now, Kind::Write, "late".into()).unwrap();
+    world.client.submit(world.now, Class::Write, "late".into()).unwrap();
     world.client.renew(world.now);
     assert!(world.sent().is_empty());
 }

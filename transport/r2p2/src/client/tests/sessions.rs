@@ -88,7 +88,7 @@ fn the_session_request_ends_with_the_last_held_operation() {
 fn held_operations_end_as_never_sent() {
     let mut world = World::new(config());
     let ticket = world.submit("a");
-    world.run_to(Instant::ZERO + config().give_up);
+    world.run_to(Instant::ZERO + config().timeout);
     let done = world.only_done();
     assert_eq!((done.ticket, done.attempts), (ticket, 0));
     assert_eq!(done.outcome, Outcome::NotExecuted(NotExecuted::NeverSent));
@@ -101,7 +101,7 @@ fn held_operations_are_bounded() {
     for _ in 0..3 {
         world.submit("x");
     }
-    let refused = world.client.submit(world.now, Kind::Write, "x".into());
+    let refused = world.client.submit(world.now, Class::Write, "x".into());
     assert_eq!(refused, Err(SubmitError::Full { limit: 3 }));
     assert_eq!(world.client.counters().refused_full, 1);
     assert_eq!(world.client.outstanding(), 3);
@@ -130,7 +130,7 @@ fn an_unused_session_is_replaced_before_the_next_operation() {
 
 #[test]
 fn a_session_with_outstanding_operations_is_not_idle() {
-    let mut world = World::open(ClientConfig { give_up: ms(600_000), ..config() });
+    let mut world = World::open(ClientConfig { timeout: ms(600_000), ..config() });
     world.submit("slow");
     world.sent();
     world.pass(config().session_idle * 2);

@@ -13,7 +13,7 @@ fn requests_have_no_extensions_and_are_sent_once() {
     let sent = world.only_sent();
     assert_eq!(sent.bytes.len(), wire::HEADER_LEN + 5);
     assert_eq!(sent.bytes[..4], [0xCC, 8, 0x00, 0xC0]);
-    assert_eq!(world.timeout(), (world.now + plain().give_up, "give up operation"));
+    assert_eq!(world.timeout(), (world.now + plain().timeout, "give up operation"));
     world.fire("give up operation");
     let done = world.only_done();
     assert_eq!((done.outcome, done.attempts), (Outcome::Unknown, 1));
@@ -43,7 +43,7 @@ fn a_drop_of_the_only_copy_ends_as_not_executed() {
 fn later_packets_go_to_the_server_that_acknowledges() {
     let mut world = World::new(plain());
     let body: Vec<u8> = (0..3000u32).map(|i| i as u8).collect();
-    world.client.submit(world.now, Kind::Write, body.clone().into()).unwrap();
+    world.client.submit(world.now, Class::Write, body.clone().into()).unwrap();
     let first = world.only_sent();
     assert_eq!((first.target, first.payload.len()), (Target::Group, wire::FIRST_BODY_LEN));
     assert_eq!(first.bytes.len(), wire::HEADER_LEN + wire::FIRST_BODY_LEN);

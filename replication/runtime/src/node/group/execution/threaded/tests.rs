@@ -226,7 +226,7 @@ impl StateMachine for Gated {
     }
 
     #[expect(clippy::disallowed_methods, reason = "a slice ends by the real clock")]
-    fn apply(&mut self, context: &mut Context<'_>, request: &Bytes, _: &mut Reply) {
+    fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, _: &mut Reply) {
         if request == "slow" {
             std::thread::sleep(Duration::from_millis(15));
         }
@@ -235,7 +235,7 @@ impl StateMachine for Gated {
         self.gate.seen.lock().unwrap().push(context.index());
     }
 
-    fn query(&self, _: &QueryContext, _: &Bytes, _: &mut Reply) {}
+    fn query(&self, _: &Bytes, _: &QueryContext, _: &mut Reply) {}
 
     fn snapshot(&self) -> Vec<u8> {
         Vec::new()

@@ -1,0 +1,245 @@
+//! The error of a call: [`CallError`].
+
+use std::borrow::Cow;
+use std::fmt;
+use std::time::Duration;
+
+use bytes::Bytes;
+use r2p2::client::{NotExecuted, Outcome, SubmitError};
+
+use super::last_error::LastError;
+use crate::reasons::{CallErrorKind, Executed, classify_failure};
+use crate::service::InvalidKey;
+
+/// The reason why a call has no reply, and whether the service has executed its request.
+///
+/// The client has already retransmitted the request and followed leader changes, so an error is final.
+/// Use [`executed`](Self::executed) to decide whether a retry is safe, and [`kind`](Self::kind) to
+/// handle one cause. The `Display` text says both, and what the client has observed.
+///
+/// An error that your service returns in its `Reply` type is a successful call, not a `CallError`.
+///
+/// ```
+/// # use hovercraft_core as hovercraft;
+/// use hovercraft::client::{CallError, CallErrorKind, Executed};
+///
+/// fn http_status(error: &CallError) -> u16 {
+///     match (error.kind(), error.executed()) {
+///         (CallErrorKind::OverQuota, _) => 507,
+///         (_, Executed::No) => 503,
+///         (_, Executed::Maybe) => 504,
+///         (_, Executed::Yes) => 502,
+///     }
+/// }
+///
+/// let error = CallError::new(CallErrorKind::Timeout, Executed::Maybe, "no reply arrived within 2s");
+/// assert_eq!(http_status(&error), 504);
+/// assert_eq!(error.to_string(), "the request may or may not have been executed: no reply arrived within 2s");
+/// ```
+#[derive(Clone, PartialEq, Eq)]
+pub struct CallError(Box<Details>);
+
+#[derive(Clone, PartialEq, Eq)]
+struct Details {
+    kind: CallErrorKind,
+    executed: Executed,
+    reason: Cow<'static, str>,
+    diagnosis: Option<LastError>,
+}
+
+impl CallError {
+    /// Creates an error, for example to test how your code handles it. `reason` says what happened,
+    /// but not whether the request was executed.
+    pub fn new(kind: CallErrorKind, executed: Executed, reason: impl Into<Cow<'static, str>>) -> Self {
+        Self(Box::new(Details { kind, executed, reason: reason.into(), diagnosis: None }))
+    }
+
+    /// Returns the category of this error.
+    pub fn kind(&self) -> CallErrorKind {
+        self.0.kind
+    }
+
+    /// Returns whether the service has executed the request.
+    ///
+    /// This describes one call. If the call was a retry with an idempotency key, an earlier call may
+    /// have been executed even if the result is [`Executed::No`]. A read changes nothing, so it is
+    /// always safe to retry.
+    pub fn executed(&self) -> Executed {
+        self.0.executed
+    }
+
+    /// Returns what happened, without saying whether the request was executed. If a `StateMachine` has
+    /// called `Reply::fail` or `Reply::refuse`, this is its text.
+    pub fn reason(&self) -> &str {
+        &self.0.reason
+    }
+
+    /// Returns why the cluster was silent, as far as the client could see. This is `Some` if the
+    /// client has timed out with the kind [`Unavailable`](CallErrorKind::Unavailable) or
+    /// [`Timeout`](CallErrorKind::Timeout).
+    pub fn diagnosis(&self) -> Option<LastError> {
+        self.0.diagnosis
+    }
+
+    /// Converts the transport's result of an operation. `diagnosis` says why a client with this
+    /// `timeout` gets no replies.
+    #[cold]
+    pub(super) fn check(outcome: Outcome, timeout: Duration, diagnosis: LastError) -> Result<Bytes, Self> {
+        use CallErrorKind as Kind;
+
+        Err(match outcome {
+            Outcome::Ok(reply) => return Ok(reply),
+            Outcome::NotExecuted(NotExecuted::Refused(reason)) => {
+                Self::new(Kind::of_refusal(&reason), Executed::No, reason)
+            }
+            Outcome::NotExecuted(NotExecuted::Key(refusal)) => {
+                Self::new(Kind::Unauthenticated, Executed::No, refusal.to_string())
+            }
+            Outcome::NotExecuted(NotExecuted::Dropped | NotExecuted::Overloaded) => {
+                Self::new(Kind::Overloaded, Executed::No, "the cluster did not admit the request in time; retry later")
+            }
+            Outcome::NotExecuted(NotExecuted::NeverSent) => {
+                let reason = format!("the client could not send the request within {timeout:?}");
+                Self::new(Kind::Unavailable, Executed::No, reason).diagnosed(diagnosis)
+            }
+            Outcome::TooLarge { limit } => Self::request_too_large(limit),
+            Outcome::Unknown => {
+                let reason = format!("no reply arrived within {timeout:?}");
+                Self::new(Kind::Timeout, Executed::Maybe, reason).diagnosed(diagnosis)
+            }
+            Outcome::Expired => {
+                Self::new(Kind::SessionExpired, Executed::Maybe, "the session of this client has expired")
+            }
+            Outcome::ClusterReplaced => Self::new(
+                Kind::ClusterReplaced,
+                Executed::Maybe,
+                "a restored or recovered cluster has replaced the one that received the request",
+            ),
+            Outcome::ReplyGone => {
+                Self::new(Kind::ReplyLost, Executed::Yes, "the cluster has already evicted the reply from its cache")
+            }
+            Outcome::ServiceError(text) => {
+                let text = String::from_utf8_lossy(&text);
+                let (kind, executed, reason) = classify_failure(&text);
+                Self::new(kind, executed, reason.to_owned())
+            }
+        })
+    }
+
+    /// Adds the cause of a silence. If the cluster refuses the client's key, that is the whole reason.
+    fn diagnosed(mut self, diagnosis: LastError) -> Self {
+        if let LastError::Key(refusal) = diagnosis {
+            return Self::new(CallErrorKind::Unauthenticated, self.executed(), refusal.to_string());
+        }
+        self.0.diagnosis = Some(diagnosis);
+        self
+    }
+
+    fn request_too_large(limit: usize) -> Self {
+        let reason = format!("the request exceeds the limit of {limit} bytes; split it, or raise `limits.request_max`");
+        Self::new(CallErrorKind::RequestTooLarge, Executed::No, reason)
+    }
+}
+
+#[doc(hidden)]
+impl From<SubmitError> for CallError {
+    #[cold]
+    fn from(error: SubmitError) -> Self {
+        match error {
+            SubmitError::Full { .. } => Self::new(CallErrorKind::QueueFull, Executed::No, error.to_string()),
+            SubmitError::TooLarge { limit, .. } => Self::request_too_large(limit),
+        }
+    }
+}
+
+#[doc(hidden)]
+impl From<InvalidKey> for CallError {
+    fn from(error: InvalidKey) -> Self {
+        Self::new(CallErrorKind::InvalidIdempotencyKey, Executed::No, error.to_string())
+    }
+}
+
+impl fmt::Display for CallError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self.executed() {
+            Executed::No => "the request was not executed: ",
+            Executed::Maybe => "the request may or may not have been executed: ",
+            Executed::Yes if self.kind() == CallErrorKind::Service => {
+                "the request was executed, but the service reported an error: "
+            }
+            Executed::Yes => "the request was executed, but ",
+        })?;
+        f.write_str(self.reason())?;
+
+        match self.diagnosis() {
+            Some(diagnosis) => write!(f, " ({diagnosis})"),
+            None => Ok(()),
+        }
+    }
+}
+
+impl fmt::Debug for CallError {
+    /// Includes the whole message, because `unwrap` and a `main` that returns the error print this.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("CallError")
+            .field("kind", &self.kind())
+            .field("executed", &self.executed())
+            .field("message", &self.to_string())
+            .finish()
+    }
+}
+
+impl std::error::Error for CallError {}
+
+#[cfg(test)]
+mod tests {
+    use r2p2::client::KeyRefusal;
+
+    use super::*;
+    use crate::reasons::{LOST_IN_UPGRADE, MISCLASSIFIED, REASON_EVICTED};
+
+    fn error(outcome: Outcome, diagnosis: LastError) -> CallError {
+        CallError::check(outcome, Duration::from_secs(2), diagnosis).unwrap_err()
+    }
+
+    /// The tests of real clusters cover the other kinds.
+    #[test]
+    fn rare_outcomes_say_whether_the_request_was_executed() {
+        use CallErrorKind as Kind;
+
+        for (outcome, kind, executed) in [
+            (Outcome::NotExecuted(NotExecuted::Dropped), Kind::Overloaded, Executed::No),
+            (Outcome::NotExecuted(NotExecuted::Overloaded), Kind::Overloaded, Executed::No),
+            (Outcome::NotExecuted(NotExecuted::Key(KeyRefusal::Expired)), Kind::Unauthenticated, Executed::No),
+            (Outcome::NotExecuted(NotExecuted::Refused(REASON_EVICTED.into())), Kind::Refused, Executed::No),
+            (Outcome::Expired, Kind::SessionExpired, Executed::Maybe),
+            (Outcome::ClusterReplaced, Kind::ClusterReplaced, Executed::Maybe),
+            (Outcome::ServiceError(MISCLASSIFIED.into()), Kind::Misclassified, Executed::Maybe),
+            (Outcome::ServiceError(LOST_IN_UPGRADE.into()), Kind::ReplyLost, Executed::Yes),
+            (Outcome::ReplyGone, Kind::ReplyLost, Executed::Yes),
+        ] {
+            let error = error(outcome, LastError::NoReply);
+            assert_eq!((error.kind(), error.executed(), error.diagnosis()), (kind, executed, None), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_timeout_includes_what_the_client_has_observed() {
+        let message = error(Outcome::Unknown, LastError::NoLeader).to_string();
+        let expected = "the request may or may not have been executed: no reply arrived within 2s (the cluster has no";
+        assert!(message.starts_with(expected), "{message}");
+    }
+
+    #[test]
+    fn a_request_that_was_sent_before_its_key_was_revoked_may_have_been_executed() {
+        let error = error(Outcome::Unknown, LastError::Key(KeyRefusal::Revoked));
+        assert_eq!((error.kind(), error.executed()), (CallErrorKind::Unauthenticated, Executed::Maybe));
+        assert!(error.reason().contains("is revoked"), "{error}");
+    }
+
+    #[test]
+    fn the_error_does_not_enlarge_a_result() {
+        assert_eq!(size_of::<Result<Bytes, CallError>>(), size_of::<Bytes>());
+        assert_eq!(size_of::<CallError>(), size_of::<usize>());
+    }
+}
