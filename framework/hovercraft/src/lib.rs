@@ -82,7 +82,7 @@
 //! | `http` (default) | the command `http` |
 //! | `top` (default) | the command `top` |
 //! | `simulator` | the module `simulator`, for tests of a service |
-//! | `tokio` | `AsyncClient` |
+//! | `tokio` | `AsyncClient` and `feed::AsyncConsumer` |
 //! | `conformance` | `datapath::Suite`, for tests of a datapath |
 //! | `opentelemetry` | the export of spans to a collector |
 //!
@@ -97,6 +97,7 @@ pub mod config;
 #[cfg(feature = "program")]
 mod contents;
 pub mod datapath;
+pub mod feed;
 pub mod node;
 #[cfg(feature = "program")]
 mod program;
@@ -121,6 +122,8 @@ pub use client::AsyncClient;
 pub use client::{CallError, Client, Executed, Position};
 #[doc(inline)]
 pub use config::ClusterConfig;
+#[doc(inline)]
+pub use feed::Feed;
 #[cfg(feature = "program")]
 #[doc(inline)]
 pub use hovercraft_commands::Runnable;

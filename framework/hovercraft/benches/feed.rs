@@ -1,0 +1,148 @@
+//! Compares a feed that has seen ten million events with a new one, on disk.
+//!
+//! Run it with `cargo bench -p hovercraft --no-default-features --bench feed`, and append `-- 2` for two
+//! million. The files are in `$TMPDIR`, which should be on a disk.
+//!
+//! Each feed is the outbox of a durable node in this process. Its backlog spans several checkpoints, so
+//! events are on disk when they are trimmed, and leave tombstones there.
+
+use std::error::Error;
+use std::path::Path;
+use std::time::Duration;
+use std::{env, fs};
+
+use hovercraft::feed::{Consumer, Cursor, PAGE_EVENTS_MAX, Page, Start};
+use hovercraft::{Class, Client, ClusterConfig, Context, Feed, NodeId, QueryContext, Service};
+use hovercraft_config::{Durability, FanOut, LocalPorts, keys};
+use hovercraft_control::admin;
+use r2p2_udp::Clock;
+use serde::{Deserialize, Serialize};
+
+type Result<T> = std::result::Result<T, Box<dyn Error>>;
+
+const NODE: NodeId = NodeId(1);
+const EVENT: &str = "an event of thirty-two bytes....";
+const BACKLOG_PAGES: usize = 200;
+/// Measurements of the two feeds alternate, so that both see the same load on the machine.
+const ROUNDS: usize = 10;
+const PAGES_PER_ROUND: usize = 200;
+
+#[derive(Default, Serialize, Deserialize)]
+struct Outbox(Feed<String>);
+
+#[derive(Serialize, Deserialize)]
+enum Request {
+    PushPage,
+    Events(Cursor),
+    Ack(Cursor),
+}
+
+impl Service for Outbox {
+    type Request = Request;
+    type Reply = Option<Page<String>>;
+    type Event = ();
+
+    fn classify(request: &Request) -> Class {
+        if matches!(request, Request::Events(_)) { Class::Read } else { Class::Write }
+    }
+
+    fn apply(&mut self, request: Request, _: &mut Context<'_>) -> Self::Reply {
+        if let Request::Ack(cursor) = request {
+            self.0.trim(cursor);
+            return None;
+        }
+        for _ in 0..PAGE_EVENTS_MAX {
+            self.0.push(EVENT.to_owned()).expect("the event is small");
+        }
+        None
+    }
+
+    fn query(&self, request: Request, _: &QueryContext) -> Self::Reply {
+        let Request::Events(after) = request else { return None };
+        Some(self.0.read(after))
+    }
+}
+
+fn main() -> Result<()> {
+    let millions = env::args().find_map(|argument| argument.parse().ok()).unwrap_or(10);
+    let directory = env::temp_dir().join(format!("hovercraft-bench-{}", std::process::id()));
+    let result = compare(&directory, millions);
+    fs::remove_dir_all(&directory)?;
+    result
+}
+
+fn compare(directory: &Path, millions: usize) -> Result<()> {
+    let aged_config = configure(&directory.join("aged"))?;
+    let _aged_node = hovercraft::start(&aged_config, NODE, "outbox", Outbox::default())?;
+    let mut aged = fill(&aged_config)?;
+    for million in 1..=millions {
+        let pages = 1_000_000_usize.div_ceil(PAGE_EVENTS_MAX);
+        eprintln!("million {million}: {:.0} ns per event", nanos_per_event(cycle(&mut aged, pages)?, pages));
+    }
+
+    let new_config = configure(&directory.join("new"))?;
+    let _new_node = hovercraft::start(&new_config, NODE, "outbox", Outbox::default())?;
+    let mut new = fill(&new_config)?;
+    let mut aged_time = Duration::ZERO;
+    let mut new_time = Duration::ZERO;
+    for _ in 0..ROUNDS {
+        aged_time += cycle(&mut aged, PAGES_PER_ROUND)?;
+        new_time += cycle(&mut new, PAGES_PER_ROUND)?;
+    }
+
+    for (name, config, time) in [("new", &new_config, new_time), ("aged", &aged_config, aged_time)] {
+        let nanos = nanos_per_event(time, ROUNDS * PAGES_PER_ROUND);
+        println!("{name}: {nanos:.0} ns to push, read and trim an event; {} checkpoints", checkpoints(config)?);
+    }
+    println!("aged by {millions} million events / new: {:.2}", aged_time.div_duration_f64(new_time));
+    Ok(())
+}
+
+fn configure(directory: &Path) -> Result<ClusterConfig> {
+    fs::create_dir_all(directory)?;
+    let key = directory.join("cluster.key");
+    keys::create_cluster(&key)?;
+
+    let mut config = ClusterConfig::local(1, &LocalPorts::free(1)?);
+    config.fan_out = FanOut::Unicast;
+    config.key_file = Some(key);
+    config.runtime_dir = Some(directory.to_owned());
+    config.data_dir = Some(directory.to_owned());
+    config.durability = Some(Durability::Os);
+    // A checkpoint is due after 1/32 of this.
+    config.limits.snapshot_bytes = 64 << 20;
+    Ok(config)
+}
+
+/// Initializes the cluster, pushes the backlog, and returns its consumer.
+fn fill(config: &ClusterConfig) -> Result<Consumer<Outbox, String>> {
+    hovercraft::init(config, Duration::from_secs(10))?;
+    let mut client = Client::<Outbox>::connect(&config.client_options())?;
+    for _ in 0..BACKLOG_PAGES {
+        client.call(&Request::PushPage)?;
+    }
+    Ok(Consumer::new(client, Start::Outbox, Request::Events, |reply| reply))
+}
+
+/// Pushes, reads and trims so many pages, and returns how long that took.
+fn cycle(consumer: &mut Consumer<Outbox, String>, pages: usize) -> Result<Duration> {
+    let clock = Clock::new();
+    let start = clock.now();
+    for _ in 0..pages {
+        consumer.client_mut().call(&Request::PushPage)?;
+        let batch = consumer.next().expect("the consumer never ends")?;
+        assert_eq!(batch.entries.len(), PAGE_EVENTS_MAX);
+        consumer.client_mut().call(&Request::Ack(batch.cursor))?;
+    }
+    Ok(clock.now().since(start))
+}
+
+fn nanos_per_event(time: Duration, pages: usize) -> f64 {
+    time.as_nanos() as f64 / (pages * PAGE_EVENTS_MAX) as f64
+}
+
+fn checkpoints(config: &ClusterConfig) -> Result<u64> {
+    let status = admin::status(&config.client_options(), NODE)?;
+    let counter = status.counters.iter().find(|counter| counter.name == "node.checkpoints_saved");
+    Ok(counter.ok_or("the node has no counter of checkpoints")?.value)
+}

@@ -1,0 +1,78 @@
+//! Events that outlive their consumer: an outbox for side effects, or the source of a projection.
+//!
+//! A [`Feed`] is a field of a service, so an event exists exactly if the write that pushed it took
+//! effect. The service adds a read request that takes a [`Cursor`] and returns a [`Page`]. A
+//! [`Consumer`], or an `AsyncConsumer` with the `tokio` feature, sends that request in a loop.
+//! docs/guide/feeds.md has the recipes.
+//!
+//! ```no_run
+//! use hovercraft::feed::{Consumer, Cursor, Page, Start};
+//! use hovercraft::{Class, Client, ClusterConfig, Context, Feed, QueryContext, Service};
+//! use serde::{Deserialize, Serialize};
+//!
+//! #[derive(Default, Serialize, Deserialize)]
+//! struct Shop {
+//!     outbox: Feed<Change>,
+//! }
+//!
+//! #[derive(Debug, Serialize, Deserialize)]
+//! enum Change {
+//!     Ordered(u32),
+//! }
+//!
+//! #[derive(Serialize, Deserialize)]
+//! enum Request {
+//!     Order(u32),
+//!     Events(Cursor),
+//!     Ack(Cursor),
+//! }
+//!
+//! impl Service for Shop {
+//!     type Request = Request;
+//!     type Reply = Option<Page<Change>>;
+//!     type Event = ();
+//!
+//!     fn classify(request: &Request) -> Class {
+//!         if matches!(request, Request::Events(_)) { Class::Read } else { Class::Write }
+//!     }
+//!     fn apply(&mut self, request: Request, _: &mut Context) -> Self::Reply {
+//!         match request {
+//!             Request::Order(item) => _ = self.outbox.push(Change::Ordered(item)).expect("it is small"),
+//!             Request::Ack(cursor) => _ = self.outbox.trim(cursor),
+//!             Request::Events(_) => {}
+//!         }
+//!         None
+//!     }
+//!     fn query(&self, request: Request, _: &QueryContext) -> Self::Reply {
+//!         let Request::Events(after) = request else { return None };
+//!         Some(self.outbox.read(after))
+//!     }
+//! }
+//!
+//! let client = Client::<Shop>::connect(&ClusterConfig::load("cluster.toml")?.client_options())?;
+//! let mut consumer = Consumer::new(client, Start::Outbox, Request::Events, |reply| reply);
+//! while let Some(batch) = consumer.next() {
+//!     let batch = batch?;
+//!     for entry in &batch.entries {
+//!         println!("{}: {:?}", entry.cursor, entry.event);
+//!     }
+//!     consumer.client_mut().call(&Request::Ack(batch.cursor))?;
+//! }
+//! # Ok::<(), Box<dyn std::error::Error>>(())
+//! ```
+
+#[cfg(feature = "tokio")]
+mod async_consumer;
+mod consumer;
+mod cursor;
+mod page;
+mod pager;
+mod store;
+
+#[cfg(feature = "tokio")]
+pub use self::async_consumer::AsyncConsumer;
+pub use self::consumer::Consumer;
+pub use self::cursor::{Cursor, ParseCursorError};
+pub use self::page::{Entry, Page};
+pub use self::pager::{Batch, FeedError, Start};
+pub use self::store::{EVENT_BYTES_MAX, EVENT_NESTING_MAX, Feed, PAGE_BYTES_MAX, PAGE_EVENTS_MAX, PushError};
