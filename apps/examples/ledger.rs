@@ -1,19 +1,25 @@
-//! A payments ledger whose state is in tables. docs/guide/tables.md explains it.
+//! A payments ledger whose state is in tables. docs/guide/tables.md explains it, and
+//! docs/guide/feeds.md its feed of transfers.
 //!
 //! ```console
-//! $ cargo run --release --example ledger -- up --data ./data
-//! $ cargo run --release --example ledger -- call '{"Open": ["67e55044-10b1-426f-9247-bb680e5fe0c8", 100]}'
+//! $ cargo run --release --example ledger -- up --data ./data --dir ./run
+//! $ cargo run --release --example ledger -- follow ./run/default.toml
+//! $ cargo run --release --example ledger -- call --config ./run/default.toml \
+//!     '{"Open": ["67e55044-10b1-426f-9247-bb680e5fe0c8", 100]}'
 //! ```
 
 use std::process::ExitCode;
 use std::time::Duration;
 
-use hovercraft::{Class, Context, QueryContext, Service, Table};
+use hovercraft::feed::{Consumer, Cursor, FeedError, Page, Start};
+use hovercraft::service::BoxError;
+use hovercraft::{Class, Client, ClusterConfig, Context, Feed, QueryContext, Service, Table};
 use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 const HOLD_FOR: Duration = Duration::from_secs(600);
 const PAGE: usize = 50;
+const FEED_BYTES: u64 = 16 << 20;
 
 #[derive(Default, Serialize, Deserialize)]
 struct Ledger {
@@ -24,6 +30,12 @@ struct Ledger {
     transfers: Table<u64, Transfer>,
     /// An index: the numbers of the transfers of each account.
     by_account: Table<(Uuid, u64), ()>,
+    changes: Feed<Change>,
+}
+
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+enum Change {
+    Transferred { from: Uuid, to: Uuid, amount: u64 },
 }
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
@@ -48,6 +60,7 @@ enum Request {
         account: Uuid,
         after: Option<u64>,
     },
+    Changes(Cursor),
 }
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
@@ -55,6 +68,7 @@ enum Reply {
     Done,
     Held(u64),
     Statement { balance: u64, transfers: Vec<(u64, Transfer)> },
+    Changes(Page<Change>),
 }
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
@@ -86,10 +100,19 @@ impl Ledger {
                 let number = self.transfers.len();
                 self.transfers.put(&number, &Transfer { from, to, amount, by: context.client_key() });
                 [from, to].iter().for_each(|account| self.by_account.put(&(*account, number), &()));
+
+                self.changes.push(Change::Transferred { from, to, amount }).expect("the event is small");
+                self.changes.keep(FEED_BYTES);
             }
-            Request::Statement { .. } => return self.query(request, context),
+            Request::Statement { .. } | Request::Changes(_) => return self.query(request, context),
         }
         Ok(Reply::Done)
+    }
+
+    fn statement(&self, account: Uuid, after: Option<u64>) -> Result<Reply, Error> {
+        let page = self.by_account.with_prefix(&account).after(after.map(|number| (account, number))).take(PAGE);
+        let transfers = page.filter_map(|((_, number), ())| Some((number, self.transfers.get(&number)?))).collect();
+        Ok(Reply::Statement { balance: self.balances.get(&account).ok_or(Error::NoAccount)?, transfers })
     }
 
     fn credit(&mut self, account: Uuid, amount: u64) -> Result<(), Error> {
@@ -105,7 +128,7 @@ impl Service for Ledger {
     type Event = ();
 
     fn classify(request: &Request) -> Class {
-        if matches!(request, Request::Statement { .. }) { Class::Read } else { Class::Write }
+        if matches!(request, Request::Statement { .. } | Request::Changes(_)) { Class::Read } else { Class::Write }
     }
 
     /// A payment that has started can complete. That adds little, because no new holds are accepted.
@@ -118,10 +141,11 @@ impl Service for Ledger {
     }
 
     fn query(&self, request: Request, _: &QueryContext) -> Self::Reply {
-        let Request::Statement { account, after } = request else { return Ok(Reply::Done) };
-        let page = self.by_account.with_prefix(&account).after(after.map(|number| (account, number))).take(PAGE);
-        let transfers = page.filter_map(|((_, number), ())| Some((number, self.transfers.get(&number)?))).collect();
-        Ok(Reply::Statement { balance: self.balances.get(&account).ok_or(Error::NoAccount)?, transfers })
+        match request {
+            Request::Statement { account, after } => self.statement(account, after),
+            Request::Changes(after) => Ok(Reply::Changes(self.changes.read(after))),
+            _ => Ok(Reply::Done),
+        }
     }
 
     fn timer(&mut self, hold: u64, _: &mut Context<'_>) {
@@ -131,8 +155,32 @@ impl Service for Ledger {
     }
 }
 
-fn main() -> ExitCode {
-    hovercraft::main("ledger", Ledger::default)
+/// Prints the transfers that the feed still has, and then each new one.
+fn follow(config: &str) -> Result<(), BoxError> {
+    let client = Client::<Ledger>::connect(&ClusterConfig::load(config)?.client_options())?;
+    let mut consumer = Consumer::new(client, Start::After(Cursor::default()), Request::Changes, |reply| match reply {
+        Ok(Reply::Changes(page)) => Some(page),
+        _ => None,
+    });
+
+    while let Some(batch) = consumer.next() {
+        match batch {
+            Ok(batch) => batch.entries.iter().for_each(|entry| println!("{}: {:?}", entry.cursor, entry.event)),
+            Err(FeedError::Trimmed { oldest } | FeedError::Diverged { oldest }) => {
+                eprintln!("the list has a gap, and continues after {oldest}");
+                consumer.seek(oldest);
+            }
+            Err(error) => eprintln!("retrying: {error}"),
+        }
+    }
+    Ok(())
+}
+
+fn main() -> Result<ExitCode, BoxError> {
+    match Vec::from_iter(std::env::args()).as_slice() {
+        [_, command, config] if command == "follow" => follow(config).map(|()| ExitCode::SUCCESS),
+        _ => Ok(hovercraft::main("ledger", Ledger::default)),
+    }
 }
 
 #[cfg(test)]
@@ -160,6 +208,7 @@ mod tests {
                 _ => Request::Hold(account, rng.random_range(1..20)),
             }
         });
+        let check = check.invariant(|ledger| ledger.changes.head().number() == ledger.transfers.len());
         check.runs(prerequisites::sample_size(20, 5));
     }
 

@@ -330,8 +330,13 @@ impl Up {
     /// If the cluster does not become ready.
     #[track_caller]
     pub fn start(args: &[&str]) -> Self {
+        Self::start_program(Command::new(program()), args)
+    }
+
+    /// Like [`start`](Self::start), but with the `up` command of another binary.
+    #[track_caller]
+    pub fn start_program(mut command: Command, args: &[&str]) -> Self {
         let directory = fresh_directory();
-        let mut command = Command::new(program());
         command.arg("up").arg("--json").arg("--dir").arg(&directory).args(args);
         Self::spawn(command, directory)
     }

@@ -3,6 +3,8 @@
 #[cfg(not(loom))]
 mod calls;
 mod failover;
+#[cfg(not(loom))]
+mod feeds;
 mod forwarders;
 mod harness;
 mod ledger;

@@ -3,6 +3,7 @@
 mod access;
 mod browser;
 mod calls;
+mod feeds;
 mod health;
 mod limits;
 mod memory;

@@ -35,7 +35,13 @@ impl Server {
         let mut command = Command::new("sh");
         command.args(["-c", &format!("ulimit -n {files}; exec \"$0\" \"$@\"")]).arg(program());
         command.args(["http", "--listen", "127.0.0.1:0", "--app", app, "--config"]);
-        command.arg(up.config_path()).args(args).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
+        command.arg(up.config_path()).args(args);
+        Self::run(command)
+    }
+
+    /// Runs an `http` command, and waits until it listens.
+    pub(super) fn run(mut command: Command) -> Self {
+        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
         let mut process = Process::spawn(&mut command).expect("the program can be started");
         let mut line = String::new();
         let stdout = process.take_stdout().expect("the stream is piped");

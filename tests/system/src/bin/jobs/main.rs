@@ -14,9 +14,11 @@
 //! | `tagged` | 1 | has requests that the encoding cannot carry |
 //! | `rows-1` to `rows-3` | 1 to 3 | has a table instead, whose rows get a field in each version |
 //! | `blobs` | 1 | stores texts in a table instead |
+//! | `shop` | 1 | has a feed of orders instead |
 
 mod first;
 mod rows;
+mod shop;
 
 use std::collections::BTreeMap;
 use std::process::ExitCode;
@@ -302,6 +304,7 @@ fn main() -> ExitCode {
         "other" => run::<Other>(),
         "tagged" => run::<tagged::Jobs>(),
         "blobs" => run::<lab::blobs::Blobs>(),
+        "shop" => run::<shop::Shop>(),
         "rows-1" => run::<rows::Rows<rows::First>>(),
         "rows-2" => run::<rows::Rows<rows::Second>>(),
         "rows-3" => run::<rows::Rows<rows::Third>>(),
