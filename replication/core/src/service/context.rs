@@ -333,8 +333,10 @@ impl QueryContext {
 ///
 /// # Side effects
 /// Every node executes every write, and executes the newest ones again after a restart. So a
-/// service must not open connections, write files or send mail. It [sends](Self::send) a message to
-/// a client instead. That client receives the message once, and carries out the side effect.
+/// service must not open connections, write files or send mail. It pushes an event to a
+/// `hovercraft::Feed` instead, and a consumer of that feed carries out the side effect
+/// (docs/guide/feeds.md). Do not [send](Self::send) a message for that: it ends with its session, so
+/// a client that crashes loses it.
 #[derive(Debug)]
 pub struct Context<'a, E = ()> {
     at: QueryContext,
