@@ -69,6 +69,9 @@
 //!
 //! A call without a reply returns a [`CallError`], which says whether the request was executed.
 //!
+//! **Test it.** A [`Harness`](testing::Harness) runs the service in a unit test, where you decide when
+//! time passes.
+//!
 //! # Stability
 //! The items in this documentation follow semantic versioning. Hidden items are internal, and so
 //! are the crates on which this one depends. docs/reference/compatibility.md has the whole promise.
@@ -103,6 +106,7 @@ mod program;
 pub mod service;
 #[cfg(feature = "simulator")]
 pub mod simulator;
+pub mod testing;
 #[cfg(feature = "program")]
 mod versions;
 #[cfg(feature = "bench")]

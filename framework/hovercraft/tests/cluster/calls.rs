@@ -6,6 +6,7 @@ use bytes::Bytes;
 use hovercraft::client::{CallErrorKind, ClientOptions, ConnectErrorKind, LastError, PipelinedClient};
 use hovercraft::config::{FanOut, Mode};
 use hovercraft::service::{BoxError, Interface, IntoStateMachine, encode, encoded_len};
+use hovercraft::testing::Harness;
 use hovercraft::{
     AsyncClient, Class, Client, ClusterConfig, Context, Executed, Position, QueryContext, Service, Table, UnixTime,
 };
@@ -103,6 +104,35 @@ fn an_idempotency_key_is_executed_once_whichever_client_retries_it() {
     let reused = second.call_idempotent("order 7", &add("another"));
     assert_eq!(failure(reused), (CallErrorKind::IdempotencyKeyReused, Executed::No));
     assert_eq!(second.call_idempotent("order 7", &Request::Count).unwrap(), "3", "a read ignores its key");
+}
+
+#[test]
+fn the_harness_gives_the_replies_and_errors_of_a_real_cluster() {
+    let cluster = notes(1);
+    let mut client = client(&cluster);
+    let mut harness = Harness::new(Notes::default);
+    harness.set_reply_max(REPLY_MAX);
+
+    let calls = [
+        (None, add("a")),
+        (Some("order 7"), add("b")),
+        (Some("order 7"), add("b")),
+        (Some("order 7"), add("another")),
+        (Some(""), add("c")),
+        (None, Request::Fill(0)),
+        (None, Request::Fill(1)),
+        (None, add(&"x".repeat(64 << 10))),
+        (None, Request::Count),
+    ];
+    for (step, (key, request)) in calls.iter().enumerate() {
+        match key {
+            Some(key) => {
+                assert_eq!(harness.call_idempotent(key, request), client.call_idempotent(key, request), "step {step}")
+            }
+            None => assert_eq!(harness.call(request), client.call(request), "step {step}"),
+        }
+    }
+    assert_eq!(harness.state().0.len(), 4);
 }
 
 #[test]

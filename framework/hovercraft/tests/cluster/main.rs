@@ -11,4 +11,5 @@ mod restarts;
 mod start_errors;
 #[cfg(not(loom))]
 mod tasks;
+mod testing;
 mod workers;

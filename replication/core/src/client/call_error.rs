@@ -89,9 +89,7 @@ impl CallError {
 
         Err(match outcome {
             Outcome::Ok(reply) => return Ok(reply),
-            Outcome::NotExecuted(NotExecuted::Refused(reason)) => {
-                Self::new(Kind::of_refusal(&reason), Executed::No, reason)
-            }
+            Outcome::NotExecuted(NotExecuted::Refused(reason)) => Self::of_refusal(reason),
             Outcome::NotExecuted(NotExecuted::Key(refusal)) => {
                 Self::new(Kind::Unauthenticated, Executed::No, refusal.to_string())
             }
@@ -118,12 +116,22 @@ impl CallError {
             Outcome::ReplyGone => {
                 Self::new(Kind::ReplyLost, Executed::Yes, "the cluster has already evicted the reply from its cache")
             }
-            Outcome::ServiceError(text) => {
-                let text = String::from_utf8_lossy(&text);
-                let (kind, executed, reason) = classify_failure(&text);
-                Self::new(kind, executed, reason.to_owned())
-            }
+            Outcome::ServiceError(text) => Self::of_failure(&text),
         })
+    }
+
+    /// Converts the body of a response with the status REFUSED.
+    #[doc(hidden)]
+    pub fn of_refusal(reason: String) -> Self {
+        Self::new(CallErrorKind::of_refusal(&reason), Executed::No, reason)
+    }
+
+    /// Converts the body of a response with the status SERVICE ERROR.
+    #[doc(hidden)]
+    pub fn of_failure(text: &[u8]) -> Self {
+        let text = String::from_utf8_lossy(text);
+        let (kind, executed, reason) = classify_failure(&text);
+        Self::new(kind, executed, reason.to_owned())
     }
 
     /// Adds the cause of a silence. If the cluster refuses the client's key, that is the whole reason.

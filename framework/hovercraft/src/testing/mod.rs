@@ -1,0 +1,56 @@
+//! Unit tests of a service, without threads, sockets or a clock.
+//!
+//! A [`Harness`] runs one copy of the service, with the code by which a node executes its log. The
+//! test makes the calls, and decides when time passes:
+//!
+//! ```
+//! use std::collections::BTreeSet;
+//! use std::time::Duration;
+//!
+//! use hovercraft::testing::Harness;
+//! use hovercraft::{Class, Context, QueryContext, Service};
+//!
+//! /// The seats that are on hold. A hold expires after ten minutes.
+//! #[derive(Default, serde::Serialize, serde::Deserialize)]
+//! struct Holds(BTreeSet<u64>);
+//!
+//! impl Service for Holds {
+//!     type Request = u64;
+//!     type Reply = bool;
+//!     type Event = ();
+//!
+//!     fn classify(_: &u64) -> Class {
+//!         Class::Write
+//!     }
+//!     fn apply(&mut self, seat: u64, context: &mut Context) -> bool {
+//!         let deadline = context.now() + Duration::from_secs(600);
+//!         !self.0.contains(&seat) && context.set_timer(seat, deadline).is_ok() && self.0.insert(seat)
+//!     }
+//!     fn query(&self, seat: u64, _: &QueryContext) -> bool {
+//!         self.0.contains(&seat)
+//!     }
+//!     fn timer(&mut self, seat: u64, _: &mut Context) {
+//!         self.0.remove(&seat);
+//!     }
+//! }
+//!
+//! let mut holds = Harness::new(Holds::default);
+//! assert_eq!(holds.call(&7), Ok(true));
+//!
+//! holds.restart();
+//! assert_eq!(holds.call(&7), Ok(false));
+//!
+//! holds.advance(Duration::from_secs(600));
+//! assert!(holds.state().0.is_empty());
+//! ```
+//!
+//! One copy cannot show that a service is deterministic, or that it can be upgraded. The `simulator`
+//! module tests both.
+
+mod caller;
+mod harness;
+mod replica;
+
+pub use caller::Caller;
+pub use harness::{Harness, Testable};
+pub use replica::{Backup, Session};

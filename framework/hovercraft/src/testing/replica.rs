@@ -1,0 +1,375 @@
+//! The part of a harness that works with bytes: [`Replica`].
+//!
+//! It takes the place of the leader and of the clients. It only writes log entries and reads
+//! packets, so everything that a service can observe comes from the real [`Applier`].
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::panic::resume_unwind;
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use hovercraft_core::applier::{Applier, ApplierConfig, Committed, Part, Work};
+use hovercraft_core::client::{CallError, CallErrorKind, Executed, SubmitError};
+use hovercraft_core::log::entry::{Entry, EntryKind, RequestHead};
+use hovercraft_core::log::settings::MESSAGE_LEN_MAX;
+use hovercraft_core::log::tick_entry::{SessionUpdate, TickEntry};
+use hovercraft_core::service::Machine;
+use hovercraft_core::service::audit::{self, Mistake};
+use hovercraft_core::{Class, ClientId, ClusterId, Instant, NodeId, SessionEnd, Settings, SnapshotView, UnixTime};
+use r2p2::wire::{self, Header, MessageType, Packet, ReplyStatus, SessionTerms};
+
+use super::caller::Caller;
+
+const NODE: NodeId = NodeId(1);
+
+/// The wall clock of a new harness: 2030-01-01T00:00:00Z.
+const START: UnixTime = UnixTime::from_nanos(1_893_456_000_000_000_000);
+
+/// Tokens start at the date of their timeline, in microseconds. The wall clock of a test may stand
+/// still or go back, so timelines get dates of their own, this far apart.
+const TIMELINE_DISTANCE: Duration = Duration::from_secs(3600);
+
+/// Limit on timers in a row that set a timer for a time that has already come. Each takes only a
+/// nanosecond, so an endless chain would keep `advance` from returning.
+const OVERDUE_ROUNDS_MAX: u32 = 100_000;
+
+/// The session of a client of a [`Harness`](super::Harness).
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
+pub struct Session {
+    /// A restore reuses ids, so only the cluster tells this session from a later one.
+    cluster: ClusterId,
+    id: ClientId,
+    caller: Caller,
+}
+
+impl Session {
+    /// Returns the id by which the service knows this client.
+    pub const fn id(self) -> ClientId {
+        self.id
+    }
+}
+
+/// The state of a [`Harness`](super::Harness) at one moment, to [restore](super::Harness::restore) later.
+#[derive(Clone)]
+pub struct Backup(Vec<u8>);
+
+impl fmt::Debug for Backup {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Backup").field("len", &self.0.len()).finish()
+    }
+}
+
+/// A reply or an event.
+struct Received {
+    header: Header,
+    body: Bytes,
+}
+
+/// The only node of a cluster, and the inboxes of its clients.
+pub(super) struct Replica {
+    new_service: Box<dyn Fn() -> Box<dyn Machine>>,
+    applier: Applier,
+    /// Number of timelines that have begun.
+    timelines: u32,
+    /// The wall clock at log time 0.
+    clock_zero: UnixTime,
+    /// Due time of a timer that the last entry has set for a time that had already come. The applier
+    /// moves such a timer one nanosecond ahead, and the next entry must be late enough to fire it.
+    overdue: Option<Instant>,
+    /// The events that the test has not taken yet. `None` stands for one that was too large.
+    inboxes: BTreeMap<(ClusterId, ClientId), Vec<Option<Bytes>>>,
+}
+
+impl Replica {
+    pub(super) fn new(new_service: Box<dyn Fn() -> Box<dyn Machine>>) -> Self {
+        let service = new_service();
+        let versions =
+            service.versions("test").unwrap_or_else(|reason| panic!("no node can run the service: {reason}"));
+
+        let mut settings = Settings { service: Arc::clone(versions.own()), ..Settings::default() };
+        // Real clients keep their sessions alive while time passes.
+        settings.sessions.session_expiry = Duration::from_nanos(u64::MAX);
+
+        let mut replica = Self {
+            new_service,
+            applier: new_applier(service),
+            timelines: 0,
+            clock_zero: START,
+            overdue: None,
+            inboxes: BTreeMap::new(),
+        };
+        replica.begin_timeline(settings, START);
+        replica
+    }
+
+    pub(super) fn service(&self) -> &dyn Machine {
+        self.applier.service()
+    }
+
+    pub(super) fn now(&self) -> Instant {
+        self.applier.sessions().time()
+    }
+
+    pub(super) fn wall_clock(&self) -> UnixTime {
+        self.clock_zero + self.now().since(Instant::ZERO)
+    }
+
+    pub(super) fn next_timer(&self) -> Option<Instant> {
+        self.applier.timers().next()
+    }
+
+    pub(super) fn connect(&mut self, caller: Caller) -> Session {
+        let id = ClientId(self.next_index());
+        let terms = SessionTerms { expiry: Duration::ZERO, is_anonymous: caller.is_anonymous() };
+        let opening = wire::Session { client: 0, seq: id.0, first_unacked: terms.to_word() };
+        let request = RequestHead { session: Some(opening), ..caller.request_head() };
+
+        self.append(Entry { kind: EntryKind::SessionOpen, request, ..self.new_entry() }, Bytes::new());
+        Session { cluster: self.cluster(), id, caller }
+    }
+
+    pub(super) fn is_open(&self, session: Session) -> bool {
+        session.cluster == self.cluster() && self.applier.sessions().owner(session.id.0).is_some()
+    }
+
+    pub(super) fn end_session(&mut self, session: Session, reason: SessionEnd) {
+        if !self.is_open(session) {
+            return;
+        }
+
+        let update = SessionUpdate { end: Some(reason), ..update_of(session.id, session.caller.request_head().key) };
+        let body = TickEntry { updates: vec![update], ..TickEntry::default() }.emit();
+        self.append(Entry::tick(NODE, body.len(), self.now()), body);
+    }
+
+    pub(super) fn call(&mut self, session: Session, body: Bytes) -> Result<Bytes, CallError> {
+        let limit = self.applier.settings().request_max;
+        if body.len() > limit {
+            return Err(SubmitError::TooLarge { len: body.len(), limit }.into());
+        }
+        if !self.is_open(session) {
+            return Err(CallError::new(CallErrorKind::SessionExpired, Executed::No, "the session has ended"));
+        }
+
+        let version = self.applier.settings().service_version();
+        let read_only = self.service().classifier()(version, &body) == Class::Read;
+        let is_over_quota = !read_only && self.exceeds_quota() && !self.service().quota_filter()(version, &body);
+
+        // Sequence numbers only have to rise, so the log index serves as one.
+        let seq = self.next_index();
+        let request = RequestHead {
+            session: Some(wire::Session { client: session.id.0, seq, first_unacked: seq }),
+            body_len: body.len() as u32,
+            is_refused: is_over_quota,
+            is_over_quota,
+            ..session.caller.request_head()
+        };
+        let entry = Entry { kind: EntryKind::Request, read_only, request, ..self.new_entry() };
+        let reply = self.append(entry, body).expect("the applier answers each new request of an open session");
+
+        let error = match reply.header.extensions.status {
+            None => return Ok(reply.body),
+            Some(ReplyStatus::Refused) => CallError::of_refusal(String::from_utf8_lossy(&reply.body).into_owned()),
+            Some(ReplyStatus::ServiceError) => CallError::of_failure(&reply.body),
+            Some(status) => unreachable!("a new request of an open session cannot end with {status:?}"),
+        };
+        if error.kind() == CallErrorKind::QueryPanicked {
+            resume_unwind(Box::new(error.reason().to_owned()));
+        }
+        Err(error)
+    }
+
+    pub(super) fn take_events(&mut self, session: Session) -> Vec<Option<Bytes>> {
+        self.inboxes.remove(&(session.cluster, session.id)).unwrap_or_default()
+    }
+
+    pub(super) fn advance(&mut self, duration: Duration) {
+        let end = self.now() + duration;
+        assert!(end < Instant::FAR_FUTURE, "cannot advance by {duration:?}: log time ends after 584 years");
+
+        let mut overdue_rounds = 0;
+        while self.now() < end {
+            overdue_rounds = if self.overdue.is_some() { overdue_rounds + 1 } else { 0 };
+            assert!(
+                overdue_rounds <= OVERDUE_ROUNDS_MAX,
+                "{OVERDUE_ROUNDS_MAX} timers in a row have each set a timer for a time that had already come; let such a \
+                 chain end, or set its timers for a later time"
+            );
+
+            let time = self.next_timer().map_or(end, |due| due.min(end));
+            let body = TickEntry::default().emit();
+            self.append(Entry::tick(NODE, body.len(), time), body);
+        }
+    }
+
+    pub(super) fn set_wall_clock(&mut self, time: UnixTime) {
+        // A tick entry encodes the wall clock at log time 0 as a positive number of 63 bits.
+        let zero = time.as_nanos().saturating_sub(self.next_time().as_nanos());
+        assert!(
+            (1..1 << 63).contains(&zero),
+            "cannot set the wall clock to {time}: the test would have started outside of the years 1970 to 2262"
+        );
+        self.clock_zero = UnixTime::from_nanos(zero);
+
+        let body = TickEntry { clock: Some(self.clock_zero), goes_back: true, updates: Vec::new() }.emit();
+        self.append(Entry::tick(NODE, body.len(), self.now()), body);
+    }
+
+    pub(super) fn change_settings(&mut self, change: impl FnOnce(&mut Settings)) {
+        let mut settings = self.applier.settings().clone();
+        change(&mut settings);
+
+        let is_valid = [settings.request_max, settings.reply_max].iter().all(|len| (1..=MESSAGE_LEN_MAX).contains(len));
+        assert!(is_valid, "the limit of a request or a reply must be from 1 to {MESSAGE_LEN_MAX} bytes");
+        self.append_settings(&settings);
+    }
+
+    pub(super) fn backup(&self) -> Backup {
+        let mut snapshot = Vec::new();
+        if let Err(error) = Box::new(self.applier.freeze()).write(&mut snapshot) {
+            panic!("cannot write a snapshot: {error}");
+        }
+        Backup(snapshot)
+    }
+
+    pub(super) fn restart(&mut self) {
+        self.load(&self.backup());
+    }
+
+    pub(super) fn restore(&mut self, backup: &Backup) {
+        let wall_clock = self.wall_clock();
+        self.load(backup);
+        self.overdue = None;
+        self.begin_timeline(self.applier.settings().clone(), wall_clock);
+    }
+
+    /// Replaces the applier with a new one that has loaded the snapshot.
+    fn load(&mut self, Backup(snapshot): &Backup) {
+        self.applier = new_applier((self.new_service)());
+        if let Err(error) = self.applier.restore(&mut &snapshot[..]) {
+            panic!("a node could not start from this snapshot: {error}");
+        }
+    }
+
+    /// Appends the first entries of a new cluster.
+    fn begin_timeline(&mut self, mut settings: Settings, wall_clock: UnixTime) {
+        let date = START + TIMELINE_DISTANCE * self.timelines;
+        self.timelines += 1;
+        settings.cluster = ClusterId::of_origin(1).drawn(self.timelines.into());
+        settings.timeline = settings.timeline.next(self.next_index(), self.now(), date);
+
+        self.append_settings(&settings);
+        self.set_wall_clock(wall_clock);
+    }
+
+    fn append_settings(&mut self, settings: &Settings) {
+        let body = settings.emit();
+        self.append(Entry { replier: NODE, ..Entry::settings(body.len(), self.now()) }, body);
+    }
+
+    /// Executes an entry, delivers its events, and returns its reply.
+    fn append(&mut self, entry: Entry, body: Bytes) -> Option<Received> {
+        let time = entry.time.max(self.next_time());
+        let timer_before = self.next_timer();
+
+        let packets = self.execute(Entry { time, ..entry }, body);
+        let (events, mut replies): (Vec<_>, Vec<_>) =
+            packets.into_iter().partition(|packet| packet.header.kind == MessageType::Event);
+        self.deliver(events);
+
+        let soonest = time + Duration::from_nanos(1);
+        let is_overdue = self.next_timer() == Some(soonest) && timer_before != Some(soonest);
+        self.overdue = is_overdue.then_some(soonest);
+        replies.pop()
+    }
+
+    /// Puts events into their inboxes, and acknowledges them as a client does.
+    fn deliver(&mut self, events: Vec<Received>) {
+        let cluster = self.cluster();
+        let mut newest = BTreeMap::new();
+        for Received { header, body } in events {
+            let session = header.extensions.session.expect("an event names its session");
+            let client = ClientId(session.client);
+            let is_intact = header.extensions.status.is_none();
+            self.inboxes.entry((cluster, client)).or_default().push(is_intact.then_some(body));
+            newest.insert(client, session.seq);
+        }
+
+        for (client, acknowledged) in newest {
+            let Some((_, key)) = self.applier.sessions().owner(client.0) else { continue };
+            let update = SessionUpdate { acknowledged, ..update_of(client, key) };
+            let body = TickEntry { updates: vec![update], ..TickEntry::default() }.emit();
+            self.execute(Entry::tick(NODE, body.len(), self.now()), body);
+        }
+
+        let (undelivered, _) = self.applier.messages();
+        assert!(undelivered == 0, "the harness cannot deliver more than 8 MiB of events to one client at once");
+    }
+
+    /// Passes the next entry to the applier, and returns the packets for clients.
+    fn execute(&mut self, entry: Entry, body: Bytes) -> Vec<Received> {
+        let index = self.next_index();
+        let committed = Committed { index, entry, body, received: entry.time, replayed: false, part: Part::WHOLE };
+
+        let mut packets = Vec::new();
+        let mut send = |_, packet| packets.push(Received::parse(&packet));
+        let (result, mistake) = audit::audited(|| self.applier.handle(Work::Apply(committed), &mut send));
+
+        match result {
+            Ok(_) => {}
+            Err(panic) if panic.is_local() => panic!("{}", panic.message),
+            // The panic hook has already printed the message, with its location in the service.
+            Err(panic) => resume_unwind(Box::new(String::from(panic.message))),
+        }
+        match mistake {
+            None => packets,
+            Some(Mistake::KeyOrder(reason)) => panic!("{reason}"),
+            Some(Mistake::NotUndone) => panic!(
+                "a failed transaction has changed a field that is not rolled back; change it after the last step that \
+                 can fail, or keep it in a table"
+            ),
+        }
+    }
+
+    fn exceeds_quota(&mut self) -> bool {
+        self.applier.apply_report().table_usage > self.applier.settings().quota.bytes()
+    }
+
+    fn cluster(&self) -> ClusterId {
+        self.applier.settings().cluster
+    }
+
+    fn next_index(&self) -> u64 {
+        self.applier.applied() + 1
+    }
+
+    /// The earliest time that the next entry may have.
+    fn next_time(&self) -> Instant {
+        self.overdue.unwrap_or(self.now())
+    }
+
+    fn new_entry(&self) -> Entry {
+        Entry { replier: NODE, time: self.now(), ..Entry::term_start() }
+    }
+}
+
+impl Received {
+    fn parse(packet: &Bytes) -> Self {
+        let header = Packet::new_checked(&packet[..]).and_then(|packet| Header::parse(&packet));
+        let header = header.expect("the applier writes valid packets");
+        Self { body: packet.slice(header.header_len()..), header }
+    }
+}
+
+fn new_applier(service: Box<dyn Machine>) -> Applier {
+    // Every reply and event fits into one packet, so nothing has to be reassembled.
+    Applier::new(service, ApplierConfig { packet_max: 2 * MESSAGE_LEN_MAX, ..ApplierConfig::new(NODE) })
+}
+
+/// Returns a keep-alive for the session `client`, which belongs to the client key `key`.
+fn update_of(client: ClientId, key: u32) -> SessionUpdate {
+    let address = RequestHead::NONE.client;
+    SessionUpdate { client: client.0, key, acknowledged: 0, end: None, address, rid: 0, number: 0 }
+}
