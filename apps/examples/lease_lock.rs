@@ -134,6 +134,25 @@ fn main() -> ExitCode {
 }
 
 #[test]
+fn a_waiting_client_gets_the_lock_when_the_lease_of_a_lost_holder_ends() {
+    let mut locks = hovercraft::testing::Harness::new(Locks::default);
+    let ada = locks.connect();
+    let bob = locks.connect();
+
+    // A new cluster first waits for the leases of a possible predecessor.
+    assert_eq!(locks.call_from(ada, &Request::Acquire(7)), Ok(None));
+    locks.advance(LEASE);
+    let first = locks.events(ada).pop().expect("ada has the lock");
+
+    assert_eq!(locks.call_from(bob, &Request::Acquire(7)), Ok(None));
+    locks.expire(ada);
+    assert!(locks.events(bob).is_empty(), "ada may still rely on her lease");
+    locks.advance(LEASE);
+    let second = locks.events(bob).pop().expect("bob has the lock");
+    assert!(second.token > first.token);
+}
+
+#[test]
 fn every_held_lock_has_a_holder_and_a_token_of_its_own_under_faults() {
     use std::collections::BTreeSet;
     let tokens = |locks: &Locks| locks.held.values().filter_map(|lock| lock.token).collect::<Vec<_>>();

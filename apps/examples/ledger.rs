@@ -137,8 +137,8 @@ fn main() -> ExitCode {
 
 #[cfg(test)]
 mod tests {
-    use hovercraft::service::Effects;
     use hovercraft::simulator::{self, rand::Rng};
+    use hovercraft::testing::Harness;
 
     use super::*;
 
@@ -165,22 +165,30 @@ mod tests {
 
     #[test]
     fn a_failed_capture_keeps_its_hold_and_a_statement_has_pages() {
-        let (mut ledger, mut effects) = (Ledger::default(), Effects::default());
-        let mut apply = |index, request| {
-            let reply = ledger.apply(request, &mut Context::new(QueryContext::at(index), &mut effects));
-            (reply, effects.timers.len())
-        };
-        assert_eq!(apply(1, Request::Open(ADA, 100)), (Ok(Reply::Done), 0));
-        for index in 2..62 {
-            let (Ok(Reply::Held(hold)), 1) = apply(index, Request::Hold(ADA, 1)) else { panic!("no hold") };
-            assert_eq!(apply(index, Request::Capture { hold, to: Uuid::nil() }), (Err(Error::NoAccount), 1));
-            assert_eq!(apply(index, Request::Capture { hold, to: ADA }), (Ok(Reply::Done), 0));
+        let mut ledger = Harness::new(Ledger::default);
+        assert_eq!(ledger.call(&Request::Open(ADA, 100)).unwrap(), Ok(Reply::Done));
+        for _ in 0..60 {
+            let Ok(Reply::Held(hold)) = ledger.call(&Request::Hold(ADA, 1)).unwrap() else { panic!("no hold") };
+            assert_eq!(ledger.call(&Request::Capture { hold, to: Uuid::nil() }).unwrap(), Err(Error::NoAccount));
+            assert!(ledger.next_timer().is_some());
+            assert_eq!(ledger.call(&Request::Capture { hold, to: ADA }).unwrap(), Ok(Reply::Done));
+            assert_eq!(ledger.next_timer(), None);
         }
-        let (Ok(Reply::Statement { transfers, .. }), _) =
-            apply(62, Request::Statement { account: ADA, after: Some(49) })
-        else {
-            panic!("no statement")
-        };
+
+        let page = ledger.call(&Request::Statement { account: ADA, after: Some(49) }).unwrap();
+        let Ok(Reply::Statement { transfers, .. }) = page else { panic!("no statement") };
         assert!(transfers.iter().map(|(number, _)| *number).eq(50..60));
+    }
+
+    #[test]
+    fn a_hold_expires_even_after_a_restart() {
+        let mut ledger = Harness::new(Ledger::default);
+        ledger.call(&Request::Open(ADA, 100)).unwrap().unwrap();
+        ledger.call(&Request::Hold(ADA, 30)).unwrap().unwrap();
+
+        ledger.restart();
+        assert_eq!(ledger.state().balances.get(&ADA), Some(70));
+        ledger.advance(HOLD_FOR);
+        assert_eq!(ledger.state().balances.get(&ADA), Some(100));
     }
 }

@@ -115,13 +115,14 @@ fn main() -> ExitCode {
 #[cfg(test)]
 mod tests {
     use hovercraft::simulator;
+    use hovercraft::testing::Harness;
 
     use super::*;
 
     #[test]
     fn bids_stay_below_asks_under_faults() {
-        let is_uncrossed = |book: &Book| match book.query(Request::Quote, &QueryContext::at(0)) {
-            Reply::Quote { bid: Some(bid), ask: Some(ask) } => bid < ask,
+        let is_uncrossed = |book: &Book| match (book.bids.keys().next(), book.asks.keys().next()) {
+            (Some((bid, _)), Some((ask, _))) => -bid < *ask,
             _ => true,
         };
         simulator::check(Book::default).invariant(is_uncrossed).runs(prerequisites::sample_size(50, 5));
@@ -129,14 +130,21 @@ mod tests {
 
     #[test]
     fn the_best_price_and_then_the_oldest_order_matches_first() {
-        let mut book = Book::default();
-        for (id, price) in [(1, 102), (2, 101), (3, 101)] {
-            book.place(id, false, price, 5);
-        }
+        let mut book = Harness::new(Book::default);
+        let [expensive, older, newer] = [102, 101, 101].map(|price| {
+            let Ok(Reply::Placed { id, .. }) = book.call(&Request::Sell { price, quantity: 5 }) else {
+                panic!("no order")
+            };
+            id
+        });
+
+        let mut buy = |price, quantity| match book.call(&Request::Buy { price, quantity }) {
+            Ok(Reply::Placed { fills, .. }) => fills,
+            other => panic!("{other:?}"),
+        };
         let fill = |order, price, quantity| Fill { order, price, quantity };
-        let fills = vec![fill(2, 101, 5), fill(3, 101, 5), fill(1, 102, 1)];
-        assert_eq!(book.place(4, true, 102, 11), Reply::Placed { id: 4, fills });
-        assert_eq!(book.place(5, true, 100, 1), Reply::Placed { id: 5, fills: vec![] });
-        assert_eq!(book.query(Request::Quote, &QueryContext::at(5)), Reply::Quote { bid: Some(100), ask: Some(102) });
+        assert_eq!(buy(102, 11), [fill(older, 101, 5), fill(newer, 101, 5), fill(expensive, 102, 1)]);
+        assert_eq!(buy(100, 1), []);
+        assert_eq!(book.call(&Request::Quote), Ok(Reply::Quote { bid: Some(100), ask: Some(102) }));
     }
 }

@@ -69,19 +69,20 @@ fn main() -> ExitCode {
 
 #[cfg(test)]
 mod tests {
-    use hovercraft::service::Effects;
     use hovercraft::simulator;
+    use hovercraft::testing::Harness;
 
     use super::*;
 
     #[test]
     fn nothing_is_taken_that_is_not_there() {
-        let (mut state, mut effects) = (Book::default(), Effects::default());
-        let mut context = Context::new(QueryContext::at(1), &mut effects);
+        let mut service = Harness::new(Book::default);
         let item = || "bolt".to_owned();
-        assert_eq!(state.apply(Request::Add { item: item(), count: 3 }, &mut context), Reply::Left(3));
-        assert_eq!(state.apply(Request::Take { item: item(), count: 4 }, &mut context), Reply::NotEnough(3));
-        assert_eq!(state.apply(Request::Take { item: item(), count: 3 }, &mut context), Reply::Left(0));
+        assert_eq!(service.call(&Request::Add { item: item(), count: 3 }), Ok(Reply::Left(3)));
+        assert_eq!(service.call(&Request::Take { item: item(), count: 4 }), Ok(Reply::NotEnough(3)));
+
+        service.restart();
+        assert_eq!(service.call(&Request::Take { item: item(), count: 3 }), Ok(Reply::Left(0)));
     }
 
     /// Simulates whole clusters with random faults, and checks every reply. If a run fails, the

@@ -39,21 +39,19 @@ impl Service for Counter {
 
 #[cfg(test)]
 mod tests {
-    use hovercraft::service::Effects;
+    use hovercraft::testing::Harness;
 
     use super::*;
 
     #[test]
     fn writes_change_the_counter_and_reads_do_not() {
-        let at = QueryContext::at(1);
-        let mut effects = Effects::default();
-        let mut counter = Counter::default();
-        assert_eq!(counter.apply(Request::Add(5), &mut Context::new(at, &mut effects)), 5);
-        assert_eq!(counter.query(Request::Get, &at), 5);
+        let mut counter = Harness::new(Counter::default);
+        assert_eq!(counter.call(&Request::Add(5)), Ok(5));
+        assert_eq!(counter.call(&Request::Get), Ok(5));
         assert_eq!(
             (Counter::classify(&Request::Get), Counter::classify(&Request::Add(0))),
             (Class::Read, Class::Write)
         );
-        assert_eq!(counter.apply(Request::Add(u64::MAX), &mut Context::new(at, &mut effects)), u64::MAX);
+        assert_eq!(counter.call(&Request::Add(u64::MAX)), Ok(u64::MAX));
     }
 }

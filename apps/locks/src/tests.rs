@@ -1,5 +1,6 @@
-use hovercraft::service::{Effects, Timeline, decode};
+use hovercraft::service::{Timeline, decode};
 use hovercraft::{Instant, UnixTime};
+use hovercraft_core::service::Effects;
 use proptest::prelude::*;
 
 use super::*;

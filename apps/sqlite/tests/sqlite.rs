@@ -6,9 +6,10 @@ use std::path::PathBuf;
 use hovercraft::config::{Durability, FanOut, LocalPorts, ReplierChoice};
 use hovercraft::node::RunningNode;
 use hovercraft::rand::Rng;
-use hovercraft::service::{AgreedClock, Effects, decode, encode};
+use hovercraft::service::{AgreedClock, decode, encode};
 use hovercraft::{CallError, Client, ClusterConfig, Context, NodeId, QueryContext, Service, UnixTime, simulator};
 use hovercraft_control::admin::status;
+use hovercraft_core::service::Effects;
 use hovercraft_sqlite::Value::{Blob, Integer, Null, Real, Text};
 use hovercraft_sqlite::{Database, RESULT_BYTES_MAX, Request, VALUE_BYTES_MAX, Value, name, vfs};
 

@@ -9,7 +9,8 @@
 //! A [`StateMachine`] with its pairs on disk, and a test without a cluster:
 //!
 //! ```
-//! use hovercraft::service::{BoxError, ByteTable, Bytes, Effects, Reply, StateMachine, decode, encode};
+//! use hovercraft::service::{BoxError, ByteTable, Bytes, Reply, StateMachine, decode, encode};
+//! use hovercraft::testing::Harness;
 //! use hovercraft::{Class, Context, QueryContext};
 //!
 //! /// A set of names. `+name` adds one, and `?name` asks for one.
@@ -38,10 +39,11 @@
 //!     }
 //! }
 //!
-//! let (mut names, mut effects, mut reply) = (Names::default(), Effects::default(), Reply::new(100));
-//! names.apply(&"+ada".into(), &mut Context::new(QueryContext::at(1), &mut effects), &mut reply);
-//! names.query(&"?ada".into(), &QueryContext::at(1), &mut reply);
-//! assert_eq!(reply.as_bytes(), b"yes");
+//! let mut names = Harness::new(Names::default);
+//! names.call(b"+ada")?;
+//! names.restart();
+//! assert_eq!(names.call(b"?ada")?, "yes");
+//! # Ok::<(), hovercraft::CallError>(())
 //! ```
 //!
 //! A [`ParallelService`] with sessions. Requests for different rooms run at once:
@@ -98,9 +100,9 @@
 pub use bytes::Bytes;
 #[doc(inline)]
 pub use hovercraft_core::service::{
-    AgreedClock, BoxError, Bytewise, DecodeError, Descriptor, Effects, Interface, IntoStateMachine, MIGRATION_TIMER,
-    Message, Migration, NESTING_MAX, Needs, PARTITIONS_MAX, Parallel, ParallelMachine, ParallelService, Parts, Reply,
-    SnapshotView, StateMachine, TIMERS_MAX, Timeline, Timers, TooManyTimers, Typed, UnixTimeError, Valuewise, decode,
+    AgreedClock, BoxError, Bytewise, DecodeError, Descriptor, Interface, IntoStateMachine, MIGRATION_TIMER, Message,
+    Migration, NESTING_MAX, Needs, PARTITIONS_MAX, Parallel, ParallelMachine, ParallelService, Parts, Reply,
+    SnapshotView, StateMachine, TIMERS_MAX, Timeline, TooManyTimers, Typed, UnixTimeError, Valuewise, decode,
     decode_message, encode, encoded_len, partition_of,
 };
 

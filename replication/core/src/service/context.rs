@@ -94,8 +94,9 @@ pub struct QueryContext {
 }
 
 impl QueryContext {
-    /// Creates the context of a request at this index of the log, for tests of a service. The time
-    /// and the seed are 0, the version is 1, a reply may have 64 KiB, and no client has sent the request.
+    /// Creates the context of a request at this index of the log, for replays and internal tests. The
+    /// time and the seed are 0, the version is 1, a reply may have 64 KiB, and there is no client.
+    #[doc(hidden)]
     pub const fn at(index: u64) -> Self {
         Self {
             index,
@@ -114,6 +115,7 @@ impl QueryContext {
 
     /// Replaces the client that has sent the request.
     #[must_use]
+    #[doc(hidden)]
     pub const fn with_client(self, client: ClientId) -> Self {
         Self { caller: Caller { client: Some(client), ..self.caller }, ..self }
     }
@@ -121,6 +123,7 @@ impl QueryContext {
     /// Returns this context with another client key number, which identifies the credential that
     /// has authenticated the request.
     #[must_use]
+    #[doc(hidden)]
     pub const fn with_client_key(self, number: u32) -> Self {
         Self { caller: Caller { key: number, ..self.caller }, ..self }
     }
@@ -128,12 +131,14 @@ impl QueryContext {
     /// Returns this context with another value for [`now`](Self::now), the monotonic time that the
     /// leader stamps on log entries.
     #[must_use]
+    #[doc(hidden)]
     pub const fn with_time(self, now: Instant) -> Self {
         Self { now, ..self }
     }
 
     /// Returns this context with `version` as the cluster's active version of the service.
     #[must_use]
+    #[doc(hidden)]
     pub const fn with_version(self, version: u32) -> Self {
         Self { version, ..self }
     }
@@ -141,6 +146,7 @@ impl QueryContext {
     /// Returns this context with `clock` as its wall clock, which gives the same time of day on all
     /// replicas.
     #[must_use]
+    #[doc(hidden)]
     pub const fn with_clock(self, clock: AgreedClock) -> Self {
         Self { clock, ..self }
     }
@@ -149,12 +155,14 @@ impl QueryContext {
     /// the log since a cluster started empty, or was restored or recovered. Fencing tokens are
     /// derived from it.
     #[must_use]
+    #[doc(hidden)]
     pub const fn with_timeline(self, timeline: Timeline) -> Self {
         Self { timeline, ..self }
     }
 
     /// Replaces the [token](Self::token). Call it after [`with_timeline`](Self::with_timeline).
     #[must_use]
+    #[doc(hidden)]
     pub const fn with_token(self, token: u64) -> Self {
         Self { token_offset: self.token_offset.wrapping_add(token.wrapping_sub(self.token())), ..self }
     }
@@ -166,12 +174,14 @@ impl QueryContext {
 
     /// Replaces the seed for random numbers.
     #[must_use]
+    #[doc(hidden)]
     pub const fn with_seed(self, seed: u64) -> Self {
         Self { seed: Seed::Fixed(seed), ..self }
     }
 
     /// Returns this context with another value for [`reply_max`](Self::reply_max), up to `u32::MAX`.
     #[must_use]
+    #[doc(hidden)]
     pub fn with_reply_max(self, bytes: usize) -> Self {
         Self { reply_max: bytes.try_into().unwrap_or(u32::MAX), ..self }
     }
@@ -362,6 +372,7 @@ pub struct Effects {
 impl<'a, E> Context<'a, E> {
     /// Creates the context for a call of the service. Side effects of the call, such as timers and
     /// messages to clients, are collected in `effects`.
+    #[doc(hidden)]
     pub fn new(at: QueryContext, effects: &'a mut Effects) -> Self {
         effects.ids = 0;
         Self { at, effects, saved_timers: None, event: PhantomData }
@@ -471,6 +482,7 @@ impl<'a, E> Context<'a, E> {
 
     /// The service's pending timers, and the messages to clients that the current call has sent so
     /// far. This is for code that observes a service.
+    #[doc(hidden)]
     pub const fn effects(&self) -> &Effects {
         self.effects
     }

@@ -19,8 +19,8 @@ const LEAD_MARGIN: u64 = 1_000_000;
 /// hold fencing tokens and rely on leases. A cluster cannot know whether it had a predecessor, so
 /// every timeline assumes that there was an earlier one.
 ///
-/// The default is a timeline without a known beginning, for tests of a service. Its fencing tokens
-/// are the log indices, and no lease has to wait for earlier leases to expire.
+/// The default is a timeline without a known beginning. Its fencing tokens are the log indices,
+/// and no lease has to wait for earlier leases to expire.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Timeline {
     /// Log index of the first entry of this timeline (the part of the log that one cluster has
