@@ -42,8 +42,24 @@ pub(super) fn run(args: Args) -> Result<ExitCode, Failure> {
         trusted::create_directory(directory).map_err(|error| cannot(directory, error))?;
         trusted::write(&file, fill(text, &args.name, &dependency)).map_err(|error| cannot(&file, error))?;
     }
-    say(format_args!("created {}; start with:\n\n  cd {0}\n  cargo run -- up", path.display()));
+    say(format_args!("{}", next_steps(&path, args.from_path.as_deref())));
     Ok(ExitCode::SUCCESS)
+}
+
+/// Says how to run the new project at `path`, which depends on `checkout` or on the registry.
+fn next_steps(path: &Path, checkout: Option<&Path>) -> String {
+    let path = path.display();
+    let commands = format!("  cd {path}\n  cargo run -- up");
+    if checkout.is_some() {
+        return format!("created {path}; start with:\n\n{commands}");
+    }
+    format!(
+        "created {path}\n\n\
+         HovercRaft is not published yet, so Cargo cannot download it, and the project does not build as it is.\n\
+         Create it with --from-path CHECKOUT instead, or change the dependency in {path}/Cargo.toml to:\n\n  \
+         hovercraft = {{ path = \"CHECKOUT/framework/hovercraft\" }}\n\n\
+         Then start with:\n\n{commands}"
+    )
 }
 
 /// The value of the dependency `hovercraft` in the manifest: a version, or a path in `checkout`.
@@ -107,6 +123,13 @@ mod tests {
             main.contains("struct OrderShelf(")
                 && main.contains("hovercraft::main(\"order-shelf\", OrderShelf::default)")
         );
+    }
+
+    #[test]
+    fn only_a_project_that_needs_the_registry_gets_a_warning() {
+        let project = Path::new("shelf");
+        assert!(next_steps(project, None).contains("not published yet"));
+        assert!(!next_steps(project, Some(Path::new("checkout"))).contains("published"));
     }
 
     #[test]
