@@ -72,9 +72,27 @@
 //! **Test it.** A [`Harness`](testing::Harness) runs the service in a unit test, where you decide when
 //! time passes.
 //!
+//! # Guide
+//! This reference describes each item. The guide explains how they work together, and is part of the
+//! source repository. That has no public address yet, so the pages are named here instead of linked:
+//!
+//! | Subject | Page | Items |
+//! |---|---|---|
+//! | A first service | `docs/guide/tutorial.md` | [`Service`] |
+//! | Determinism, timers, sessions, clients | `docs/guide/services.md` | [`Context`], [`client`] |
+//! | State on disk | `docs/guide/tables.md` | [`Table`], [`MigratingTable`] |
+//! | Long requests | `docs/guide/parallel.md` | [`service::ParallelService`] |
+//! | New versions of a service | `docs/guide/upgrading.md` | [`Service::VERSION`], [`Migration`] |
+//! | Tests | `docs/guide/test-your-service.md` | [`testing`] |
+//! | Your own network I/O | `docs/guide/datapaths.md` | [`datapath`] |
+//!
+//! A citation such as "protocol.md §3.7" refers to `docs/internals/protocol.md`. You do not need it to
+//! use an item. In a checkout, `deploy/release/book` builds all pages as a searchable book.
+//!
 //! # Stability
 //! The items in this documentation follow semantic versioning. Hidden items are internal, and so
-//! are the crates on which this one depends. docs/reference/compatibility.md has the whole promise.
+//! are the crates on which this one depends. `docs/reference/compatibility.md` in the
+//! [repository](#guide) has the whole promise.
 //!
 //! # Features
 //! | feature | brings |

@@ -93,7 +93,7 @@
 //! assert_eq!(service.iter().count(), 8);
 //! ```
 //!
-//! docs/guide/parallel.md has requests across partitions, and docs/guide/tables.md a
+//! The [guide](crate#guide) has examples of requests across partitions, and of a
 //! [`MigratingTable`](crate::MigratingTable).
 
 #[doc(no_inline)]

@@ -2,7 +2,7 @@
 //!
 //! Implement [`Datapath`] and [`Sender`], pass the `Suite`, and [register](Provider::register) a
 //! [`Provider`] before the program reads its configuration. The key `datapath` then accepts its
-//! name. docs/guide/datapaths.md explains the steps, and `examples/memory_datapath.rs` takes them.
+//! name. The [guide](crate#guide) explains the steps, and `examples/memory_datapath.rs` takes them.
 //!
 //! The suite needs the feature `conformance`, which belongs under `[dev-dependencies]`.
 //!

@@ -115,7 +115,7 @@ pub trait StateMachine: Send + 'static {
     /// The version of a group never decreases. A node whose program is older than the group's
     /// version stops before it executes anything of the newer version. A new group starts with the
     /// version of its first leader. The code for an old version can be removed when no group uses
-    /// it any longer (docs/guide/upgrading.md).
+    /// it any longer. See `docs/guide/upgrading.md` in the source repository.
     const VERSION: u32 = 1;
 
     /// Maximum number of requests that have [begun](Self::begin) and are not complete.

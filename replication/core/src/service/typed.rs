@@ -46,8 +46,8 @@ pub trait Service: Serialize + DeserializeOwned + Send + 'static {
     ///
     /// A higher version may append variants to any enum, and add fields with `#[serde(default)]` to
     /// any struct of the state, also in the rows of a table. Every other change of a type needs a
-    /// [`migration`](Self::migration). A program that breaks these rules refuses to start
-    /// (docs/guide/upgrading.md).
+    /// [`migration`](Self::migration). A program that breaks these rules refuses to start. See
+    /// `docs/guide/upgrading.md` in the source repository.
     const VERSION: u32 = 1;
 
     /// Number of partitions into which the service's state is split for parallel execution. It is 0

@@ -21,8 +21,9 @@ const STEP_BYTES_MAX: usize = 128 << 10;
 /// timestamps of log entries. The service executes requests meanwhile.
 const STEP_PAUSE: Duration = Duration::from_millis(5);
 
-/// A [`Table`] whose values are changing from the type `Old` to the type `New`
-/// (docs/guide/tables.md).
+/// A [`Table`] whose values are changing from the type `Old` to the type `New`.
+///
+/// `docs/guide/tables.md` in the source repository has an example.
 ///
 /// A [migration](crate::Service::migration) runs within one log entry, so it must not read a large
 /// table. It wraps the table in this type instead, which takes no time. From then on all values

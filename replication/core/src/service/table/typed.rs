@@ -16,8 +16,9 @@ use crate::service::audit::{self, Mistake};
 use crate::service::schema::Mapping;
 use crate::service::{Message, encode, encode_behind, type_name};
 
-/// An ordered map in the state of a service, which may be larger than memory
-/// (docs/guide/tables.md).
+/// An ordered map in the state of a service, which may be larger than memory.
+///
+/// `docs/guide/tables.md` in the source repository explains indexes, transactions and disk space.
 ///
 /// Make it a field of your [`Service`](crate::Service). A node with a data directory keeps the
 /// pairs on its disk, and saves them together with the other fields, the sessions and the timers.
