@@ -5,7 +5,9 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 use hovercraft_core::NodeId;
-use hovercraft_core::applier::{Applier, ApplierConfig, ApplyPanic, Job, Route, StateDigest, Step, Work};
+use hovercraft_core::applier::{
+    Applier, ApplierConfig, ApplyPanic, Job, LocalAnswer, LocalReadId, LocalReply, Route, StateDigest, Step, Work,
+};
 use hovercraft_core::service::Machine;
 use r2p2::Address;
 use rand::Rng;
@@ -41,6 +43,7 @@ struct Expected {
     node: NodeId,
     packets: BTreeMap<(Address, Bytes), usize>,
     digests: VecDeque<StateDigest>,
+    local_replies: BTreeMap<LocalReadId, LocalReply>,
     difference: Option<String>,
     /// After a panic of the original's service: the packets that only the twin has sent.
     early: Option<Vec<Bytes>>,
@@ -50,7 +53,14 @@ impl Twin {
     /// Creates a twin with `config.workers` workers.
     pub fn new(service: Box<dyn Machine>, config: ApplierConfig, mut rng: SmallRng) -> Self {
         let (backlog, jobs, packets, digests) = Default::default();
-        let expected = Expected { node: config.me, packets, digests, difference: None, early: None };
+        let expected = Expected {
+            node: config.me,
+            packets,
+            digests,
+            local_replies: BTreeMap::new(),
+            difference: None,
+            early: None,
+        };
         let (workers, haste) = (config.workers, [0.05, 0.3, 0.7][rng.random_range(0..3)]);
         let diligence = [0.5, 0.1][rng.random_range(0..2)];
         Self { applier: Applier::new(service, config), backlog, jobs, workers, rng, haste, diligence, expected }
@@ -70,6 +80,11 @@ impl Twin {
                 *self.expected.packets.entry((*to, alone)).or_default() += 1;
             }
         }
+    }
+
+    /// Records the result of a local read on the original, which the twin must reproduce.
+    pub fn expect_local(&mut self, reply: &LocalReply) {
+        self.expected.local_replies.insert(reply.id, reply.clone());
     }
 
     /// Queues work that the original has executed. `digest` is the state digest that this work has
@@ -120,6 +135,9 @@ impl Twin {
             if let Some(((to, packet), _)) = self.expected.packets.pop_first() {
                 self.expected.differs(format!("it has not sent {packet:?} to {to}"));
             }
+            if let Some((id, _)) = self.expected.local_replies.pop_first() {
+                self.expected.differs(format!("it has not answered {id:?}"));
+            }
             if self.applier.snapshot() != original.snapshot() {
                 self.expected.differs(format!("it has another state after entry {}", original.applied()));
             }
@@ -149,6 +167,7 @@ impl Twin {
             {
                 self.expected.differs(format!("it has another hash after entry {}", found.index));
             }
+            self.applier.take_local_replies().for_each(|reply| self.expected.answered_locally(&reply));
             if !self.jobs.is_empty() && self.rng.random_bool(if has_moved { self.haste / 8.0 } else { haste }) {
                 let position = self.rng.random_range(0..self.jobs.len().min(self.workers));
                 let mut job = self.jobs.remove(position).expect("the position is in the queue");
@@ -201,6 +220,15 @@ impl Expected {
             },
             Some(1) => {}
             Some(count) => _ = self.packets.insert(sent, count - 1),
+        }
+    }
+
+    fn answered_locally(&mut self, found: &LocalReply) {
+        let expected = self.local_replies.remove(&found.id);
+        // Metrics need not be deterministic.
+        let is_comparable = !matches!(found.result, Ok(LocalAnswer::Metrics(_)));
+        if is_comparable && expected.as_ref() != Some(found) {
+            self.differs(format!("it answers {found:?} instead of {expected:?}"));
         }
     }
 

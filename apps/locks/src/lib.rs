@@ -31,7 +31,7 @@ use std::ops::Bound;
 use std::time::Duration;
 
 use hovercraft::service::TIMERS_MAX;
-use hovercraft::{Class, ClientId, Context, QueryContext, Service, SessionEnd};
+use hovercraft::{Class, ClientId, Context, Metrics, QueryContext, Service, SessionEnd};
 use serde::{Deserialize, Serialize};
 
 pub use claim::{Claim, State};
@@ -235,6 +235,11 @@ impl Service for Locks {
     /// token `token`. If granting the lock was delayed, the client now gets the lock, unless
     /// another delay is needed. Otherwise the timer means that the lease has expired, and the claim
     /// ends.
+    fn metrics(&self, metrics: &mut Metrics) {
+        metrics.gauge("locks_claimed", "Locks that a client holds or waits for.", self.queues.len());
+        metrics.gauge("locks_claims", "Claims of clients that hold a lock or wait for it.", self.claims.len());
+    }
+
     fn timer(&mut self, token: u64, context: &mut Context<'_, Event>) {
         if self.delayed.contains(&token) {
             self.pass_to(token, context);

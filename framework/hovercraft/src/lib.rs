@@ -125,7 +125,7 @@ pub use config::ClusterConfig;
 #[doc(inline)]
 pub use hovercraft_commands::Runnable;
 #[doc(inline)]
-pub use hovercraft_core::service::Migration;
+pub use hovercraft_core::service::{Metrics, Migration};
 #[doc(inline)]
 pub use hovercraft_core::table::{MigratingTable, Table};
 #[doc(inline)]

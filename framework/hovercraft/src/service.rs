@@ -98,10 +98,10 @@
 pub use bytes::Bytes;
 #[doc(inline)]
 pub use hovercraft_core::service::{
-    AgreedClock, BoxError, Bytewise, DecodeError, Descriptor, Effects, Interface, IntoStateMachine, MIGRATION_TIMER,
-    Message, Migration, NESTING_MAX, Needs, PARTITIONS_MAX, Parallel, ParallelMachine, ParallelService, Parts, Reply,
-    SnapshotView, StateMachine, TIMERS_MAX, Timeline, Timers, TooManyTimers, Typed, UnixTimeError, Valuewise, decode,
-    decode_message, encode, encoded_len, partition_of,
+    AgreedClock, BoxError, Bytewise, DecodeError, Descriptor, Effects, Interface, IntoStateMachine, InvalidMetric,
+    Labeled, MIGRATION_TIMER, Message, MetricValue, Metrics, Migration, NESTING_MAX, Needs, PARTITIONS_MAX, Parallel,
+    ParallelMachine, ParallelService, Parts, Reply, SnapshotView, StateMachine, TIMERS_MAX, Timeline, Timers,
+    TooManyTimers, Typed, UnixTimeError, Valuewise, decode, decode_message, encode, encoded_len, partition_of,
 };
 
 #[doc(no_inline)]

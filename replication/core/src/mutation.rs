@@ -154,6 +154,8 @@ mutations! {
     FetchedBodyUnchecked "fetched-body-unchecked" "§7.1"
         "A node does not check that a fetched body matches the requested identity";
     // Timers, the time of day, and messages to clients.
+    LocalReadBeforePosition "local-read-before-position" "§5.13"
+        "A local read is executed although the replica has not reached its position";
     CopiesBegun "copies-begun" "§5.7" "A service begins a request although an earlier copy is in flight";
     CopiesOvertake "copies-overtake" "§5.12" "A request starts although an earlier entry in the window excludes it";
     TimersOvertaken "timers-overtaken" "§5.12" "A request starts although a timer of its partition is due";

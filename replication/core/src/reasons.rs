@@ -55,13 +55,15 @@ pub enum Executed {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
 pub enum CallErrorKind {
-    /// The request was never sent, because the client could not open a session in time. Not executed.
+    /// The request was never sent, because the client could not open a session in time, or the replica
+    /// cannot answer local reads at present. Not executed.
     Unavailable,
     /// The cluster or the network is overloaded, so the request was not admitted. Not executed.
     Overloaded,
     /// Too many requests are already waiting in this process. Not executed.
     QueueFull,
-    /// No reply arrived in time. A request that was sent may have been executed.
+    /// No reply arrived in time, or a local read has not reached its position. A request that was sent
+    /// may have been executed.
     Timeout,
     /// The call was cancelled, or the client's socket or runtime has stopped working. A request that
     /// was sent may have been executed.
@@ -70,7 +72,7 @@ pub enum CallErrorKind {
     /// call opens a new session.
     SessionExpired,
     /// A restored or recovered cluster has replaced the one to which the request was sent. That one
-    /// may have executed it.
+    /// may have executed it. For a local read, its position belongs to another cluster.
     ClusterReplaced,
     /// The client's key has expired or is revoked. A request that was sent may have been executed.
     Unauthenticated,

@@ -57,6 +57,7 @@
 //! | 5.8 | the place of a direct read is proposed after the question | [`process::direct_reads`] |
 //! | 5.8 | a direct read runs behind an entry that is proposed after it was sent | [`stated`] |
 //! | 5.10, 5.11 | the service learns of each session and its end; nodes keep its messages | [`calls`] |
+//! | 5.13 | a local read sees its position, never goes back, and ends in time | [`local_reads`] |
 //! | 7.4 | a snapshot and a log hold the membership and the settings of their index | [`snapshots`] |
 //! | 7.4 | a replica that continues from a snapshot behaves like its source | [`restored`] |
 //! | 7.5 | a restart loads what was reported as safe | [`durable`] |
@@ -107,6 +108,7 @@ pub mod exchanges;
 pub mod fence;
 pub mod identities;
 pub mod leader_completeness;
+pub mod local_reads;
 pub mod log_matching;
 pub mod log_time;
 pub mod matched;

@@ -89,6 +89,9 @@ impl Restored {
         if matches!(work, Work::Pull { .. } | Work::Probe { .. } | Work::Retransmit { .. }) {
             return Ok(());
         }
+        if matches!(work, Work::LocalRead { .. }) {
+            return Ok(());
+        }
         let mut sent = Vec::new();
         let found = self.copy.handle(work.clone(), &mut |to, packet| sent.push((to, packet)));
         if found != Ok(effect) || sent != packets {

@@ -13,7 +13,7 @@ use system_tests::nodes::Nodes;
 use system_tests::{HANG, items, until};
 
 /// Number of gauges of a node that are not in the list of counters of its report.
-const NODE_GAUGES: usize = 27;
+const NODE_GAUGES: usize = 28;
 /// Number of samples of a histogram: its buckets, sum and count.
 const HISTOGRAM_SAMPLES: usize = 26;
 

@@ -2,7 +2,7 @@
 
 use bytes::{BufMut, Bytes, BytesMut};
 use hovercraft_core::service::{
-    AgreedClock, BoxError, Reply, SessionEnd, StateMachine, Timeline, UnixTime, decode, encode,
+    AgreedClock, BoxError, Metrics, Reply, SessionEnd, StateMachine, Timeline, UnixTime, decode, encode,
 };
 use hovercraft_core::{Class, ClientId, Context, QueryContext};
 use r2p2::Instant;
@@ -200,6 +200,10 @@ impl<M: StateMachine> StateMachine for Recorded<M> {
 
     fn state_hash(&self) -> Option<u64> {
         self.machine.state_hash()
+    }
+
+    fn metrics(&self, metrics: &mut Metrics) {
+        self.machine.metrics(metrics);
     }
 
     fn snapshot(&self) -> Vec<u8> {

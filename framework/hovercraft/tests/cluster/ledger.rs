@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Condvar, Mutex};
 
 use bytes::Bytes;
-use hovercraft_core::service::BoxError;
+use hovercraft_core::service::{BoxError, Metrics};
 use hovercraft_core::{Class, Context, QueryContext, Reply, StateMachine};
 
 use crate::harness::GUARD;
@@ -58,6 +58,14 @@ impl StateMachine for Ledger {
     fn state_hash(&self) -> Option<u64> {
         let bytes = self.numbers.iter().flat_map(|(name, number)| [&name[..], &number.to_be_bytes()].concat());
         Some(bytes.fold(0xcbf2_9ce4_8422_2325, |hash, byte| (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)))
+    }
+
+    /// Panics while there is a number named `panic`.
+    fn metrics(&self, metrics: &mut Metrics) {
+        for (name, number) in &self.numbers {
+            assert_ne!(&name[..], b"panic", "requested by the test");
+            metrics.with_label("name", name.escape_ascii()).gauge("ledger_number", "A named number.", number);
+        }
     }
 
     fn snapshot(&self) -> Vec<u8> {

@@ -6,6 +6,7 @@ mod failover;
 mod forwarders;
 mod harness;
 mod ledger;
+mod local_reads;
 mod requests;
 mod restarts;
 mod start_errors;

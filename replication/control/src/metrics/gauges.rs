@@ -76,3 +76,12 @@ r2p2::counters! {
     /// Index of the last entry that the peer has executed.
     applied_index,
 }
+
+r2p2::counters! {
+    /// The outcome of collecting the service's own metrics.
+    pub(super) struct ServiceGauges;
+
+    /// 1 if this scrape includes the service's own metrics, or the service has none; 0 if they are
+    /// unavailable or invalid.
+    metrics_up,
+}

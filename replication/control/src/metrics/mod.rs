@@ -9,7 +9,7 @@
 //! A [`MetricsServer`] is a thread that serves all connections. For a request, it asks for the
 //! status of the node or role with a datagram, like an operator, and converts the reply. So
 //! metrics cost the other threads nothing while no client reads them, and they contain only what
-//! any operator can see.
+//! any operator can see. The service's own metrics come from a local read of the node's replica.
 //!
 //! `/metrics` demands a token that is derived from the cluster's key. At a loopback address it
 //! exempts this user and root, who can read the key file anyway, but not a web page in their
@@ -32,10 +32,12 @@ use std::time::Duration;
 
 use hovercraft_config::ClientOptions;
 use hovercraft_config::keys::KeyWatch;
-use hovercraft_core::id::NodeId;
+use hovercraft_core::applier::Unavailable;
+use hovercraft_core::id::{GroupId, NodeId};
 use hovercraft_core::node::StatusReport;
 use hovercraft_multicast::RoleStatus;
 use hovercraft_runtime::metrics::MetricsError;
+use hovercraft_runtime::node::LocalReplica;
 use mio::{Poll, Waker};
 use r2p2::{Address, Instant};
 use r2p2_udp::Clock;
@@ -57,6 +59,19 @@ pub enum Subject {
     Node(NodeId),
     /// The gateway, router or aggregator at this address.
     Role(Address),
+}
+
+/// Returns all metrics of a node in this process and of its service, in the Prometheus text format.
+/// It sends no datagram. A node that is not running reports only that it is not ready.
+pub(crate) async fn collect(group: GroupId, node: NodeId, local: &LocalReplica) -> String {
+    let report = local.status().await.unwrap_or_else(|| StatusReport {
+        group: group.0,
+        node: node.0.into(),
+        not_ready: Some(Unavailable::NotRunning.to_string()),
+        ..StatusReport::default()
+    });
+    let service = local.service_metrics().await;
+    text::of_node(&report) + &text::of_service(&report, &service)
 }
 
 /// Serves metrics until it is dropped.
@@ -84,7 +99,13 @@ impl MetricsListener {
         Ok(Self { address: Address::new(address.ip(), port), listener })
     }
 
-    pub(crate) fn serve(self, subject: Subject, options: ClientOptions) -> Result<MetricsServer, MetricsError> {
+    /// Starts to serve. `local` adds the service's metrics, if `subject` is a node in this process.
+    pub(crate) fn serve(
+        self,
+        subject: Subject,
+        local: Option<LocalReplica>,
+        options: ClientOptions,
+    ) -> Result<MetricsServer, MetricsError> {
         let Self { address, listener } = self;
         let refused = |source| MetricsError::Listen { address, source };
         let poll = Poll::new().map_err(refused)?;
@@ -92,7 +113,7 @@ impl MetricsListener {
         let keys = KeyWatch::load(&options.keys)?;
         let connections = Connections::new(poll, mio::net::TcpListener::from_std(listener), keys).map_err(refused)?;
         let options = ClientOptions { timeout: TIMEOUT, ..options };
-        let mut reporter = Reporter { subject, options, clock: Clock::new(), last: None };
+        let mut reporter = Reporter { subject, local, options, clock: Clock::new(), last: None };
         let serve = move || connections.serve(|request| reporter.answer(request));
         let thread = thread::Builder::new().name("metrics".to_owned()).spawn(serve).map_err(MetricsError::Thread)?;
         tracing::info!(%address, ?subject, "serving metrics");
@@ -108,7 +129,7 @@ impl MetricsServer {
     /// # Errors
     /// Why metrics cannot be served, and what to do about it.
     pub fn start(address: Address, subject: Subject, options: ClientOptions) -> Result<Self, MetricsError> {
-        MetricsListener::bind(address)?.serve(subject, options)
+        MetricsListener::bind(address)?.serve(subject, None, options)
     }
 
     /// Address at which the metrics are served.
@@ -137,6 +158,7 @@ enum Report {
 /// Requests the status of the monitored process, and answers HTTP requests from that status.
 struct Reporter {
     subject: Subject,
+    local: Option<LocalReplica>,
     options: ClientOptions,
     clock: Clock,
     /// The time of the last status request, with the report or the reason why there was none.
@@ -164,9 +186,12 @@ impl Reporter {
             Err(error) => return Response::new("503 Service Unavailable", error + "\n"),
         };
         if request == Request::Metrics {
-            let text = match &report {
-                Report::Node(report) => text::of_node(report),
-                Report::Role(status) => text::of_role(status),
+            let text = match (&report, &self.local) {
+                (Report::Node(report), Some(local)) => {
+                    text::of_node(report) + &text::of_service(report, &local.blocking_service_metrics())
+                }
+                (Report::Node(report), None) => text::of_node(report),
+                (Report::Role(status), _) => text::of_role(status),
             };
             return Response::new("200 OK", text);
         }

@@ -27,7 +27,7 @@ use r2p2_udp::fault::FaultCounters;
 
 use crate::log_output::LogCounters;
 
-use super::gauges::{NodeGauges, PeerGauges};
+use super::gauges::{NodeGauges, PeerGauges, ServiceGauges};
 
 /// Type of a metric.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -157,7 +157,10 @@ const EXPORTED: &[&str] = &[
     "hovercraft_log_lines_dropped_total",
     "hovercraft_node_bundles_received_total",
     "hovercraft_node_checkpoints_saved_total",
+    "hovercraft_node_local_reads_received_total",
+    "hovercraft_node_local_reads_refused_total",
     "hovercraft_node_waits_for_checkpoints_total",
+    "hovercraft_service_metrics_up",
     "hovercraft_snapshot_store_snapshot_chunks_received_total",
     "hovercraft_tables_bytes_written_total",
     "hovercraft_tables_prefetches_dropped_total",
@@ -182,6 +185,7 @@ fn declared() -> Reference {
     all.add("node", Kind::Gauge, None, NodeGauges::describe());
     all.add("node", Kind::Counter, None, node::Counters::describe());
     all.add("peer", Kind::Gauge, Some("peer"), PeerGauges::describe());
+    all.add("service", Kind::Gauge, None, ServiceGauges::describe());
     all.add("server", Kind::Counter, None, ServerCounters::describe());
     all.add("applier", Kind::Counter, None, ApplierCounters::describe().chain(QueueCounters::describe()));
     all.add("applier", Kind::Gauge, None, QueueGauges::describe());

@@ -3,15 +3,17 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
+use hovercraft_core::applier::LocalReadError;
 use hovercraft_core::node::{Histogram, StatusReport};
+use hovercraft_core::service::Metrics;
 use hovercraft_multicast::RoleStatus;
 
-use super::gauges::{NodeGauges, PeerGauges};
+use super::gauges::{NodeGauges, PeerGauges, ServiceGauges};
 use super::reference::{MICROSECONDS, REFERENCE};
 
 /// Returns the metrics of a node's report.
 pub(super) fn of_node(report: &StatusReport) -> String {
-    let mut families = Families::new([("group", report.group.to_string()), ("node", report.node.to_string())]);
+    let mut families = Families::of_node(report);
     let own = NodeGauges {
         term: report.term,
         is_leader: u64::from(matches!(report.role.as_str(), "leader" | "unreplicated")),
@@ -59,6 +61,23 @@ pub(super) fn of_node(report: &StatusReport) -> String {
     families.render()
 }
 
+/// Returns the service's own metrics with the labels of the node that has sent `report`, or a
+/// comment that says why they are missing.
+pub(super) fn of_service(report: &StatusReport, metrics: &Result<Metrics, LocalReadError>) -> String {
+    let mut families = Families::of_node(report);
+    for (name, value) in (ServiceGauges { metrics_up: metrics.is_ok().into() }).iter() {
+        families.add(&format!("service.{name}"), value);
+    }
+
+    let mut text = families.render();
+    // Writing to a string cannot fail.
+    _ = match metrics {
+        Ok(metrics) => metrics.encode(&families.common, &mut text),
+        Err(error) => writeln!(text, "# The service's metrics are missing: {}", error.to_string().replace('\n', " ")),
+    };
+    text
+}
+
 /// Returns the status of a gateway, router or aggregator as metrics in the text format of
 /// Prometheus.
 pub(super) fn of_role(status: &RoleStatus) -> String {
@@ -82,6 +101,10 @@ impl Families {
     fn new(labels: [(&str, String); 2]) -> Self {
         let common = labels.map(|(name, value)| format!("{name}=\"{}\"", escape(&value))).join(",");
         Self { common, samples: BTreeMap::new() }
+    }
+
+    fn of_node(report: &StatusReport) -> Self {
+        Self::new([("group", report.group.to_string()), ("node", report.node.to_string())])
     }
 
     /// Adds a value whose name in the report is `part.name` or `part.name.label`. Values that this

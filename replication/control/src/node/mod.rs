@@ -46,10 +46,12 @@ pub use hovercraft_admin::operator::InitError;
 use hovercraft_admin::operator::OperatorError;
 use hovercraft_admin::start::Startup;
 use hovercraft_config::ClusterConfig;
-use hovercraft_core::id::NodeId;
+use hovercraft_core::id::{GroupId, NodeId};
 use hovercraft_core::service::{IntoStateMachine, Machine};
 use hovercraft_platform::thread::may_be_realtime;
-use hovercraft_runtime::node::{Driver, Endpoint, Parts, Role, Stamp, StartError, Stopper, role_watch, service_thread};
+use hovercraft_runtime::node::{
+    Driver, Endpoint, LocalReplica, Parts, Role, Stamp, StartError, Stopper, role_watch, service_thread,
+};
 
 pub use rehearsal::rehearse;
 pub use restore::{RestoreNodeError, check_restore, restore};
@@ -114,6 +116,7 @@ fn start_machine(
     let stopper = Stopper::new(endpoint.waker());
     let (publisher, role_watch) = role_watch::channel(endpoint.clock());
     let resumed = unidentified.resume()?;
+    let local = LocalReplica::new();
     let parts = Parts {
         config: config.clone(),
         service,
@@ -121,6 +124,7 @@ fn start_machine(
         stamp,
         endpoint,
         publisher,
+        local: local.clone(),
         stopper: stopper.clone(),
         process_counters: log_output::named_counters,
     };
@@ -130,9 +134,16 @@ fn start_machine(
         Some(startup) => starting.assemble(startup).map(|driver| thread.spawn(move || driver.run(realtime)))?,
         None => thread.spawn(move || starting.wait()?.map_or(Ok(()), |driver| driver.run(realtime))),
     };
-    let mut running = RunningNode::new(node, stopper, role_watch, thread.map_err(StartError::Thread)?);
+    let mut running = RunningNode::new(
+        GroupId(config.group),
+        node,
+        stopper,
+        role_watch,
+        local.clone(),
+        thread.map_err(StartError::Thread)?,
+    );
     if let Some(metrics) = metrics {
-        running.keep(metrics.serve(Subject::Node(node), config.client_options())?);
+        running.keep(metrics.serve(Subject::Node(node), Some(local), config.client_options())?);
     }
     tracing::info!(%node, service = name, requests = %entry.requests, peers = %entry.peers, datapath, "node started");
     Ok(running)

@@ -55,6 +55,8 @@ pub enum Effect {
     Retransmitted,
     /// The replicated state was hashed, for comparison with other replicas.
     Hashed,
+    /// A local read was executed.
+    ReadLocally,
 }
 
 r2p2::counters! {
@@ -67,6 +69,10 @@ r2p2::counters! {
     reads_executed,
     /// Reads executed by another node.
     reads_assigned_elsewhere,
+    /// Local reads executed, including those for the service's metrics.
+    local_reads_executed,
+    /// Times that the service's metrics were invalid, or the service panicked while it collected them.
+    service_metrics_failed,
     /// Requests handed to worker threads.
     requests_on_workers,
     /// Long-running reads that made writes wait, because they could not run on their own copy of
@@ -170,6 +176,7 @@ impl ApplierCounters {
             Effect::SessionOpened => &mut self.sessions_opened,
             Effect::Wrote => &mut self.writes_applied,
             Effect::Queried => &mut self.reads_executed,
+            Effect::ReadLocally => &mut self.local_reads_executed,
             Effect::ReadElsewhere => &mut self.reads_assigned_elsewhere,
             Effect::Refused => &mut self.requests_refused,
             Effect::Duplicate => &mut self.duplicate_writes,

@@ -20,6 +20,7 @@ mod effect;
 mod failure;
 pub(crate) mod frozen;
 mod health;
+mod local;
 mod numbering;
 mod pipeline;
 mod refusal;
@@ -50,7 +51,7 @@ use crate::panics::catch;
 use crate::reasons::SKIPPED;
 pub use crate::restore::RestoreError;
 use crate::service::table::{Meter, scope};
-use crate::service::{Descriptor, Machine, QueryContext, Reply, SnapshotView, Timers};
+use crate::service::{Caller, Descriptor, Machine, QueryContext, Reply, SnapshotView, Timers};
 use crate::session::{Admission, Compatibility, Lookup, SessionTable};
 use crate::snapshot::SnapshotInfo;
 use crate::table::stream::{self, Destination};
@@ -62,6 +63,7 @@ use failure::{Cause, Panic};
 pub use frozen::Frozen;
 use frozen::Head;
 use health::Health;
+pub use local::{LocalAnswer, LocalQuery, LocalReadError, LocalReadId, LocalReply, Unavailable};
 use pipeline::Pipeline;
 pub use r2p2::wire::MESSAGE_COST;
 pub use replicated::ApplyReport;
@@ -104,6 +106,8 @@ pub struct Applier {
     /// The hash of the replicated state that the last [`Work::Digest`] computed. It is kept here
     /// until the caller takes it.
     digest: Option<StateDigest>,
+    /// Results of local reads that the caller has not taken yet. The node core limits their number.
+    local_replies: Vec<LocalReply>,
     counters: ApplierCounters,
     /// Where the tables of a restored snapshot are stored: in memory, on disk, or nowhere.
     tables: Destination,
@@ -150,6 +154,7 @@ impl Applier {
             scheduler: Scheduler::new(config.me, service.partitions().map_or(0, |_| config.workers)),
             replicated: Replicated::new(service, config.settings, config.format),
             digest: None,
+            local_replies: Vec::new(),
             counters: ApplierCounters::default(),
             tables: Destination::Memory,
             is_cold: false,
@@ -201,6 +206,10 @@ impl Applier {
     pub fn handle(&mut self, work: Work, send: &mut Transmit<'_>) -> Result<Effect, ApplyPanic> {
         if !self.health.is_sound() && !matches!(work, Work::Reset) {
             assert!(!self.health.is_broken(), "an applier cannot go on after an error");
+            if let (Work::LocalRead { id, .. }, Some(index)) = (work, self.halted()) {
+                let result = Err(LocalReadError::Unavailable(Unavailable::Halted(index)));
+                self.local_replies.push(LocalReply { id, result });
+            }
             return Ok(self.count(Effect::Halted));
         }
         Ok(match work {
@@ -217,6 +226,7 @@ impl Applier {
                 self.reply_writer.set_timing(work.timing());
                 self.answer_read(request, body, send)
             }
+            Work::LocalRead { id, query } => self.read_locally(id, &query),
             Work::RetransmitReply { request } => {
                 self.reply_writer.set_timing(None);
                 self.answer_again(&request, send)
@@ -365,7 +375,9 @@ impl Applier {
                         _ = catch(|| self.service().prefetch(&operation.body));
                     }
                 }
-                Work::Query { body, .. } => _ = catch(|| self.service().prefetch(body)),
+                Work::Query { body, .. } | Work::LocalRead { query: LocalQuery::Request(body), .. } => {
+                    _ = catch(|| self.service().prefetch(body));
+                }
                 _ => {}
             }
         }
@@ -737,6 +749,25 @@ impl Applier {
         self.count(Effect::Queried)
     }
 
+    /// Executes a local read against the current state, and queues its result.
+    #[inline(never)]
+    fn read_locally(&mut self, id: LocalReadId, asked: &LocalQuery) -> Effect {
+        let local_reply = match asked {
+            LocalQuery::Request(body) => {
+                let index = self.applied();
+                let context = self.replicated.context(self.replicated.number(), self.sessions().time(), Caller::NONE);
+                let reply = self.reply_writer.new_reply();
+                query(self.replicated.service(), (index, &context), body, reply, &mut self.counters);
+                reply_writer::finish_reply(reply, &mut self.counters);
+                LocalReply::of_request(id, reply)
+            }
+            LocalQuery::Metrics => LocalReply::of_metrics(id, self.replicated.service(), &mut self.counters),
+        };
+
+        self.local_replies.push(local_reply);
+        self.count(Effect::ReadLocally)
+    }
+
     /// Answers a retransmitted request with the reply that is cached in the session table, if there
     /// is one. The retransmission has no log entry, so it must not change the table.
     fn answer_again(&mut self, request: &RequestHead, send: &mut Transmit<'_>) -> Effect {
@@ -816,6 +847,9 @@ impl Applier {
     /// Takes back a job that has [run](Job::run), and answers its client.
     pub fn complete(&mut self, mut job: Box<Job>, send: &mut Transmit<'_>) {
         job.answer(&mut self.reply_writer, &mut self.counters, send);
+        if let Some(reply) = job.local_reply() {
+            self.local_replies.push(reply);
+        }
         self.scheduler.complete(self.replicated.partitions_and_sessions().0, job);
     }
 
@@ -826,6 +860,7 @@ impl Applier {
         let step = if started.is_some() { Step::Retired } else { Step::Executed(ticket, cost) };
         match work {
             Work::Query { .. } if started.is_some() => _ = self.count(Effect::Queried),
+            Work::LocalRead { .. } if started.is_some() => _ = self.count(Effect::ReadLocally),
             Work::Apply(operation) if self.health.is_sound() => {
                 self.execute(&operation, translated, started, send, &mut |_, _, _| true)?;
             }
@@ -1002,6 +1037,18 @@ impl Applier {
         self.digest.take()
     }
 
+    /// Whether [`take_local_replies`](Self::take_local_replies) has a result.
+    #[inline]
+    pub fn has_local_replies(&self) -> bool {
+        !self.local_replies.is_empty()
+    }
+
+    /// Takes the results of the local reads that have ended. The driver hands each to its caller,
+    /// and reports it to [`Node::handle_local_read_finished`](crate::Node::handle_local_read_finished).
+    pub fn take_local_replies(&mut self) -> impl Iterator<Item = LocalReply> {
+        self.local_replies.drain(..)
+    }
+
     /// The entry on which the service has panicked, and whether a timer was the cause. The driver
     /// passes it to [`Node::handle_halted`](crate::Node::handle_halted).
     pub fn halt(&self) -> Option<Halt> {
@@ -1036,9 +1083,9 @@ impl Applier {
         self.scheduler.is_settled() && !self.replicated.is_in_bundle()
     }
 
-    /// Whether a reply waits for [`flush`](Self::flush).
+    /// Whether a reply waits for [`flush`](Self::flush), or a local one has not been taken.
     pub fn has_waiting_replies(&self) -> bool {
-        self.reply_writer.has_waiting()
+        self.reply_writer.has_waiting() || self.has_local_replies()
     }
 
     /// Whether the service begins requests early, before the preceding entries are applied. A

@@ -7,6 +7,7 @@ use r2p2::Address;
 use r2p2::Instant;
 use r2p2::wire::{Items, Mark, Pull, Sack, Timing};
 
+use super::local::{LocalQuery, LocalReadId};
 use crate::id::{LogIndex, NodeId};
 use crate::log::entry::{Bundling, Entry, EntryKind, RequestHead};
 use crate::log::quota::Quota;
@@ -260,6 +261,15 @@ pub enum Work {
         /// whether the read had to wait in a persistent queue on this node, and how long that queue
         /// is.
         mark: Mark,
+    },
+    /// Execute a local read on the present state. Its result comes from
+    /// [`Applier::take_local_replies`](super::Applier::take_local_replies), even if the service has
+    /// panicked.
+    LocalRead {
+        /// Identifies the read in its result.
+        id: LocalReadId,
+        /// What the service is asked.
+        query: LocalQuery,
     },
 }
 

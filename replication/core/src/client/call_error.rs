@@ -8,6 +8,7 @@ use bytes::Bytes;
 use r2p2::client::{NotExecuted, Outcome, SubmitError};
 
 use super::last_error::LastError;
+use crate::applier::LocalReadError;
 use crate::reasons::{CallErrorKind, Executed, classify_failure};
 use crate::service::InvalidKey;
 
@@ -156,6 +157,30 @@ impl From<SubmitError> for CallError {
 impl From<InvalidKey> for CallError {
     fn from(error: InvalidKey) -> Self {
         Self::new(CallErrorKind::InvalidIdempotencyKey, Executed::No, error.to_string())
+    }
+}
+
+#[doc(hidden)]
+impl From<LocalReadError> for CallError {
+    #[cold]
+    fn from(error: LocalReadError) -> Self {
+        let kind = match &error {
+            LocalReadError::Unavailable(_) => CallErrorKind::Unavailable,
+            LocalReadError::ForeignPosition(_) => CallErrorKind::ClusterReplaced,
+            LocalReadError::PositionNotReached(_) | LocalReadError::Timeout => CallErrorKind::Timeout,
+            LocalReadError::QueueFull => CallErrorKind::QueueFull,
+            LocalReadError::TooLarge { .. } => CallErrorKind::RequestTooLarge,
+            LocalReadError::NotARead => CallErrorKind::Misclassified,
+            LocalReadError::Incompatible(_) | LocalReadError::Refused(_) => CallErrorKind::Refused,
+            LocalReadError::MetricsPanicked(_) | LocalReadError::InvalidMetric(_) => CallErrorKind::Service,
+            LocalReadError::Failed(text) => {
+                let (kind, executed, reason) = classify_failure(text);
+                // Only a retransmission could leave doubt, and a local read has none.
+                let executed = if executed == Executed::Yes { Executed::Yes } else { Executed::No };
+                return Self::new(kind, executed, reason.to_owned());
+            }
+        };
+        Self::new(kind, Executed::No, error.to_string())
     }
 }
 

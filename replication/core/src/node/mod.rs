@@ -69,7 +69,7 @@
 //! | Group | Has |
 //! |---|---|
 //! | `output`, `context` | the outbox, and the types of outputs, counters and reports; the `Context` |
-//! | `requests` | intake, bodies, direct reads, the progress of execution, load |
+//! | `requests` | intake, bodies, direct and local reads, the progress of execution, load |
 //! | `replica` | Raft, its log, and their persistence |
 //! | `snapshots` | saving, serving and receiving snapshots; disk space |
 //! | `peers` | which processes may speak, their addresses, the id of the cluster |
@@ -123,7 +123,7 @@ use crate::admin::{
     AdminCommand, AdminMessage, AdminReply, Applicant, Chunk, MembersReport, Query, RefusalReason, SnapshotsReport,
 };
 use crate::applier::digests::StateDigest;
-use crate::applier::{ApplyReport, Halt};
+use crate::applier::{ApplyReport, Halt, LocalReadId};
 use crate::config::{Mode, NodeConfig, StaleStore};
 use crate::consensus::{Consensus, Role};
 use crate::id::{ClusterId, LogIndex, MemberId, NodeId};
@@ -140,6 +140,7 @@ pub use output::status::{
     Waits,
 };
 pub use output::{AdminRequest, ChangedReplies, CommandError, Counters, Destination, Output, StopReason};
+pub use requests::local_reads::{LOCAL_READS_MAX, LocalRead};
 pub use roles::clocks::CLOCK_JUMP_MAX;
 pub use snapshots::{Meta as SnapshotMeta, cluster_of_snapshot, for_new_group, service_of_snapshot};
 
@@ -212,8 +213,7 @@ impl Node {
             Mode::Unreplicated => (restoration.finish().0, State::Unreplicated),
             _ => (restoration.finish().0, State::Running),
         };
-        let intake = Intake::new(now, config, classify);
-        Ok(Self { state, parts: Parts::new(now, config, intake, stored, restored, is_complete, out) })
+        Ok(Self { state, parts: Parts::new(now, config, classify, stored, restored, is_complete, out) })
     }
 
     /// The next output for the driver; [`Output::Timeout`] if there is nothing to do at present.
@@ -280,6 +280,9 @@ impl Node {
             }
         };
         parts.intake.forwarders_mut().flush(&mut parts.out);
+        if parts.local_reads.is_active() && !parts.out.is_stopped() {
+            parts.advance_local_reads();
+        }
         if has_become_steady && !parts.is_unsettled {
             self.parts.steady = Some(self.rare_deadline());
         }
@@ -296,11 +299,11 @@ impl Node {
     /// operations, such as Raft's periodic tick.
     #[inline(never)]
     fn rare_deadline(&self) -> Deadline {
-        match &self.state {
+        self.parts.with_local_reads(match &self.state {
             State::Running => timeouts::next_rare(&self.parts),
             State::Unreplicated => unreplicated::next_timeout(&self.parts),
             State::Repairing(repair) => repairing::next_timeout(&self.parts, repair),
-        }
+        })
     }
 
     /// Handles all timers that are due. The driver calls this when the time of the last
@@ -414,6 +417,31 @@ impl Node {
         let has_group = !self.is_stopped() && !matches!(self.state, State::Unreplicated);
         if has_group && self.parts.peers.accepts_exit(member, boot_id, &mut self.parts.out) && self.takes_input(now) {
             elections::handle_exit(&mut self.parts, member);
+        }
+    }
+}
+
+/// Reads of this node's replica by its own process (protocol.md §5.13).
+impl Node {
+    /// Starts a local read. It ends with [`Output::LocalReadFailed`], or with a
+    /// [`LocalReply`](crate::applier::LocalReply) of the applier, whichever comes first. If the node
+    /// stops, the driver must fail all pending reads.
+    pub fn read_locally(&mut self, now: Instant, read: LocalRead) {
+        if self.takes_routine_input(now) {
+            self.parts.read_locally(read);
+        }
+    }
+
+    /// Frees the slot of a local read whose caller has gone. The read may still produce a result.
+    pub fn cancel_local_read(&mut self, id: LocalReadId) {
+        self.parts.local_reads.cancel(id);
+    }
+
+    /// Handles the report that the applier has produced the result of a local read.
+    pub fn handle_local_read_finished(&mut self, now: Instant, id: LocalReadId) {
+        if self.takes_routine_input(now) {
+            self.parts.local_reads.finish(id);
+            self.parts.advance_local_reads();
         }
     }
 }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use r2p2::Instant;
 
+use crate::applier::Unavailable;
 use crate::config::{Mode, NodeConfig};
 use crate::consensus::{Consensus, Role};
 use crate::id::Term;
@@ -25,12 +26,14 @@ use crate::node::requests::bodies::Bodies;
 use crate::node::requests::execution::Execution;
 use crate::node::requests::intake::Intake;
 use crate::node::requests::load::{Load, Progress};
+use crate::node::requests::local_reads::{LocalRead, LocalReads};
 use crate::node::requests::reads::Reads;
 use crate::node::roles::election::Election;
 use crate::node::roles::follower::Follower;
 use crate::node::roles::leader::Leader;
 use crate::node::roles::time::Timekeeper;
 use crate::node::snapshots::{Snapshots, Transfer};
+use crate::service::Class;
 use crate::storage::Stored;
 use crate::storage::starts::{Start, Starts};
 
@@ -68,6 +71,7 @@ pub(super) struct Parts {
     pub(super) intake: Intake,
     pub(super) execution: Execution,
     pub(super) reads: Reads,
+    pub(super) local_reads: LocalReads,
     pub(super) bodies: Bodies,
     pub(super) load: Load,
     pub(super) out: Outbox,
@@ -80,7 +84,7 @@ impl Parts {
     pub(super) fn new(
         now: Instant,
         config: &Arc<NodeConfig>,
-        intake: Intake,
+        classify: fn(u32, &[u8]) -> Class,
         stored: Stored,
         Restored { log, sessionless, wal }: Restored,
         is_log_complete: bool,
@@ -109,9 +113,10 @@ impl Parts {
             scrubber: Scrubber::new(now, config),
             snapshots: Snapshots::new(now, config, snapshot),
             transfer: Transfer::new(config),
-            intake,
+            intake: Intake::new(now, config, classify),
             execution,
             reads: Reads::new(config),
+            local_reads: LocalReads::new(config, classify),
             bodies: Bodies::new(config, sessionless),
             load: Load::new(now),
             replica,
@@ -298,6 +303,36 @@ impl Parts {
     }
 }
 
+/// Local reads, which every state of the node handles alike.
+impl Parts {
+    /// Takes a new local read, and acts on it immediately.
+    pub(super) fn read_locally(&mut self, read: LocalRead) {
+        let readable = self.check_readable();
+        self.local_reads.add(read, readable, &self.execution, context!(self));
+        self.advance_local_reads();
+    }
+
+    /// Executes or fails the local reads that need not wait any longer. A steady node stays steady.
+    #[inline(never)]
+    pub(super) fn advance_local_reads(&mut self) {
+        let readable = self.check_readable();
+        self.local_reads.advance(readable, &self.execution, context!(self));
+        self.steady = self.steady.map(|deadline| self.with_local_reads(deadline));
+    }
+
+    /// Returns the earlier of `deadline` and the time at which a local read may expire.
+    pub(super) fn with_local_reads(&self, deadline: Deadline) -> Deadline {
+        deadline.or(self.local_reads.next_deadline(), "time out a local read")
+    }
+
+    fn check_readable(&self) -> Result<(), Unavailable> {
+        if !self.is_log_complete || self.peers.stale_store().is_some() {
+            return Err(Unavailable::Repairing);
+        }
+        self.execution.check_readable(self.raft().log(), self.peers.cluster())
+    }
+}
+
 /// Read-only views of the node's components.
 impl Parts {
     /// Returns a read-only view of this node, used to decide whether the membership, the settings
@@ -341,7 +376,7 @@ impl Parts {
     pub(super) fn queues(&self) -> impl Iterator<Item = Queue> {
         [self.replica.queue(), self.transfer.queue(), self.reads.queue(), self.time.queue()]
             .into_iter()
-            .chain([LogReader::queue(self.raft().log())])
+            .chain([LogReader::queue(self.raft().log()), self.local_reads.queue()])
             .chain(self.follower.queues())
             .chain(self.bodies.queues())
             .chain(self.intake.queues())

@@ -23,8 +23,8 @@ use super::parallel::Filter;
 use super::schema::{Mapping, NewVariants, Rules, compare, decode_older, encode_older, is_older};
 use super::version::Schemas;
 use super::{
-    Class, ClientId, Context, Descriptor, Machine, Partitions, QueryContext, Reply, Service, SessionEnd, SnapshotView,
-    StateMachine, Versions,
+    Class, ClientId, Context, Descriptor, Machine, Metrics, Partitions, QueryContext, Reply, Service, SessionEnd,
+    SnapshotView, StateMachine, Versions,
 };
 use crate::reasons::{LOST_IN_UPGRADE, MISCLASSIFIED};
 use crate::service::table::{self, Entered, Summary, scope};
@@ -294,6 +294,13 @@ impl<S: Service> StateMachine for Typed<S> {
     fn state_hash(&self) -> Option<u64> {
         let is_own = matches!(self.2, InForce::None | InForce::Own);
         is_own.then(|| self.0.state_hash().or_else(|| Some(self.tables(true)?.hash)))?
+    }
+
+    fn metrics(&self, metrics: &mut Metrics) {
+        match &self.2 {
+            InForce::Previous(previous) => previous.metrics(metrics),
+            _ => self.0.metrics(metrics),
+        }
     }
 
     fn tables(&self, is_needed: bool) -> Option<Summary> {

@@ -7,8 +7,8 @@ use std::io::Read;
 use bytes::Bytes;
 
 use super::{
-    Class, ClientId, Context, Descriptor, Partitions, QueryContext, Reply, SessionEnd, SnapshotView, StateMachine,
-    Versions,
+    Class, ClientId, Context, Descriptor, Metrics, Partitions, QueryContext, Reply, SessionEnd, SnapshotView,
+    StateMachine, Versions,
 };
 use crate::service::table::Summary;
 
@@ -64,6 +64,8 @@ pub trait Machine: Any + Send {
     fn session_closed(&mut self, client: ClientId, reason: SessionEnd, context: &mut Context<'_>);
     /// Returns a hash of the whole state; see [`StateMachine::state_hash`].
     fn state_hash(&self) -> Option<u64>;
+    /// Adds the service's gauges and counters; see [`StateMachine::metrics`].
+    fn metrics(&self, metrics: &mut Metrics);
     /// Returns a summary of all key-value tables in the service's state; see
     /// [`StateMachine::tables`].
     fn tables(&self, is_needed: bool) -> Option<Summary>;
@@ -177,6 +179,10 @@ impl<M: StateMachine> Machine for Adapter<M> {
 
     fn state_hash(&self) -> Option<u64> {
         self.0.state_hash()
+    }
+
+    fn metrics(&self, metrics: &mut Metrics) {
+        self.0.metrics(metrics);
     }
 
     fn tables(&self, is_needed: bool) -> Option<Summary> {

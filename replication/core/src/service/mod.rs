@@ -19,6 +19,7 @@ mod context;
 mod idempotency;
 mod interface;
 mod machine;
+mod metrics;
 mod nesting;
 mod parallel;
 mod partition_tokens;
@@ -47,6 +48,7 @@ pub use context::{ClientId, Context, Effects, QueryContext, SessionEnd};
 pub use idempotency::{InvalidKey, KEY_BYTES_MAX, KEY_EXPIRY, KEY_OF_SESSION, KEYS_MAX, check_key, with_key};
 pub use interface::Interface;
 pub use machine::Machine;
+pub use metrics::{InvalidMetric, Labeled, MetricValue, Metrics};
 pub use nesting::NESTING_MAX;
 pub(crate) use parallel::{Access, Loan, PartitionSet};
 pub use parallel::{
@@ -186,7 +188,8 @@ pub trait StateMachine: Send + 'static {
     ///
     /// Only the node that answers the client calls this. Its state then contains every write that
     /// was acknowledged before the client sent the read (linearizability). If the client
-    /// retransmits the read, another node may execute it again on a later state.
+    /// retransmits the read, another node may execute it again on a later state. A local read has
+    /// no client, and its state may be stale.
     ///
     /// # Panics
     /// A panic becomes an error reply with the panic's message, and the node continues.
@@ -246,6 +249,11 @@ pub trait StateMachine: Send + 'static {
     /// With the default, `None`, replicas compare only their replies to writes.
     fn state_hash(&self) -> Option<u64> {
         None
+    }
+
+    /// Adds gauges and counters that describe the state; see [`Service::metrics`].
+    fn metrics(&self, metrics: &mut Metrics) {
+        let _ = metrics;
     }
 
     /// Returns the whole state as bytes, from which [`restore`](Self::restore) makes an equal

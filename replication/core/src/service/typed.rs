@@ -3,7 +3,9 @@
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::{Class, ClientId, Context, Message, Migration, Partitions, QueryContext, SessionEnd, StateMachine, Typed};
+use super::{
+    Class, ClientId, Context, Message, Metrics, Migration, Partitions, QueryContext, SessionEnd, StateMachine, Typed,
+};
 
 /// A deterministic service: the trait that nearly every user implements. Every node of a group runs
 /// one copy of it.
@@ -91,7 +93,7 @@ pub trait Service: Serialize + DeserializeOwned + Send + 'static {
 
     /// Executes a read: returns the reply and changes nothing. Only the node that answers the
     /// client calls this. The state contains every write that was acknowledged before the client
-    /// sent the read.
+    /// sent the read. A local read has no client, and its state may be stale.
     ///
     /// # Panics
     /// A panic becomes an error for this client, and the node continues.
@@ -127,6 +129,34 @@ pub trait Service: Serialize + DeserializeOwned + Send + 'static {
     /// `None` they compare the service's tables, if it has any.
     fn state_hash(&self) -> Option<u64> {
         None
+    }
+
+    /// Adds gauges and counters that describe the state. The node exports them with its own metrics.
+    ///
+    /// A node calls this only when it is scraped, and executes no request meanwhile. So report
+    /// totals that the state already has, instead of scanning a table. A partition of a
+    /// [`ParallelService`](super::ParallelService) reports its own values, with the label `partition`.
+    ///
+    /// ```
+    /// # use hovercraft_core::service::{Class, Context, Metrics, QueryContext, Service};
+    /// # #[derive(serde::Serialize, serde::Deserialize)]
+    /// # struct Seats { holds: Vec<u32>, sold: u64 }
+    /// # impl Service for Seats {
+    /// #     type Request = (); type Reply = (); type Event = ();
+    /// #     fn classify(_: &()) -> Class { Class::Write }
+    /// #     fn apply(&mut self, _: (), _: &mut Context) {}
+    /// #     fn query(&self, _: (), _: &QueryContext) {}
+    /// fn metrics(&self, metrics: &mut Metrics) {
+    ///     metrics.gauge("seats_held", "Seats on hold.", self.holds.len());
+    ///     metrics.counter("seats_sold_total", "Seats sold.", self.sold);
+    /// }
+    /// # }
+    /// ```
+    ///
+    /// # Panics
+    /// After a panic, this scrape has none of the service's metrics. The node logs it and continues.
+    fn metrics(&self, metrics: &mut Metrics) {
+        let _ = metrics;
     }
 
     /// Returns the previous version of the service, and the function that turns its state into this

@@ -14,6 +14,7 @@ use r2p2::Instant;
 use super::data;
 use super::error::{NodeError, StartError};
 use super::group::Group;
+use super::local::LocalReplica;
 use super::process::{Endpoint, Process};
 use super::role_watch::Publisher;
 use super::stamp::Stamp;
@@ -38,6 +39,8 @@ pub struct Parts {
     pub endpoint: Endpoint,
     /// Tells the program about the node's role and readiness.
     pub publisher: Publisher,
+    /// Brings the application's local reads. Pass a clone of the same handle at every start.
+    pub local: LocalReplica,
     /// Tells the node when to stop.
     pub stopper: Stopper,
     /// Returns the counters that the program adds to each status report, such as those of its log output.
@@ -73,7 +76,8 @@ impl Driver {
     /// # Errors
     /// The error says why the node cannot start, and what to do about it.
     pub fn new(parts: Parts, startup: Startup, store: Option<(DiskStorage, Stored)>) -> Result<Self, StartError> {
-        let Parts { config, service, versions, stamp, mut endpoint, publisher, stopper, process_counters } = parts;
+        let Parts { config, service, versions, stamp, mut endpoint, publisher, local, stopper, process_counters } =
+            parts;
         let member = startup.identity.member;
         let boot_id = startup.identity.boot_id;
 
@@ -81,7 +85,7 @@ impl Driver {
         stamp.iter().for_each(Stamp::write);
 
         let tables = data.2.as_ref().map(|(_, tables)| Arc::clone(tables.activity()));
-        let group = Group::start(&config, startup, data, (service, versions, stamp), publisher, &mut endpoint)?;
+        let group = Group::start(&config, startup, data, (service, versions, stamp), publisher, local, &mut endpoint)?;
         let process = Process::start(endpoint, &config, member, boot_id, journal, tables, process_counters)?;
         Ok(Self { process, group, stopper, phase: Phase::Running })
     }

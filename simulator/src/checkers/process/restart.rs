@@ -159,7 +159,7 @@ impl Restart {
                 self.precedes_admission &= node.consensus().log().membership_at(info.index).get(node.me()).is_none();
                 false
             }
-            Work::Snapshot(_) => true,
+            Work::Snapshot(_) | Work::LocalRead { .. } => true,
             work => work.is_optional(),
         };
         require(!uses_state || self.unverified_until.is_none(), node, SILENCE, || format!("asks for {work:?}"))

@@ -163,6 +163,7 @@ fn run_phases(options: &Options, world: &mut World, workload: &mut Workload, wat
             workload.burst(options, world);
         }
         workload.act(options, world);
+        workload.read_locally(world);
         let next = end.min(injector.next()).min(workload.next()).min(world.now() + LOOK_EVERY);
         advance(world, next);
     }

@@ -90,6 +90,7 @@ pub const STATES: &[(&str, &str)] = &[
     ("bundles taken by nodes", "bundles_received"),
     ("bundles refused: invalid", "requests_refused_invalid_bundle"),
     ("writes executed", "writes_applied"),
+    ("local reads executed", "local_reads_executed"),
     ("writes refused: quota", "writes_over_quota"),
     ("reads executed", "queries"),
     ("duplicate writes detected at execution", "duplicates_at_apply"),

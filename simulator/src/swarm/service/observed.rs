@@ -13,7 +13,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use hovercraft_core::applier::Applier;
 use hovercraft_core::reasons::KEY_REUSED;
-use hovercraft_core::service::{Descriptor, Effects, Machine, Partitions, SnapshotView, Versions};
+use hovercraft_core::service::{Descriptor, Effects, Machine, Metrics, Partitions, SnapshotView, Versions};
 use hovercraft_core::table::{Summary, UNREADABLE};
 use hovercraft_core::{Class, ClientId, Context, QueryContext, Reply, SessionEnd};
 
@@ -224,6 +224,10 @@ impl Machine for Observed {
 
     fn state_hash(&self) -> Option<u64> {
         self.machine.state_hash().map(|hash| hash ^ u64::from(self.is_damaged))
+    }
+
+    fn metrics(&self, metrics: &mut Metrics) {
+        self.machine.metrics(metrics);
     }
 
     fn tables(&self, is_needed: bool) -> Option<Summary> {

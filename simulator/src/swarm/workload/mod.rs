@@ -1,5 +1,6 @@
 //! Operations of the clients in a run, and their outcomes.
 
+mod local_reads;
 mod sessions;
 
 use std::collections::BTreeMap;
@@ -13,6 +14,7 @@ use r2p2::client::{Completion, NotExecuted, Outcome, SubmitError, Ticket};
 use rand::Rng;
 use rand::rngs::SmallRng;
 
+use self::local_reads::LocalReader;
 use self::sessions::Sessions;
 use super::options::{Bundles, ENOUGH_FOR_ALL_REPLIES, Options, wait};
 use super::service::age::Age;
@@ -38,6 +40,7 @@ pub(super) struct Workload {
     pub(super) logs: Logs,
     pub(super) sessions: Sessions,
     clients: Vec<ClientWork>,
+    local_reader: Option<LocalReader>,
     /// All operations, in the order of their submission.
     pub(super) operations: Vec<Operation>,
     /// The highest version of the service that a replica has put into force.
@@ -119,6 +122,7 @@ impl Workload {
             logs,
             sessions: Sessions::new(outdated),
             clients,
+            local_reader: LocalReader::start(options),
             operations: Vec::new(),
             cache_bytes_min: options.sessions.reply_cache_bytes_max,
             answered: 0,
@@ -211,6 +215,13 @@ impl Workload {
             {
                 self.take_turn(options, world, number);
             }
+        }
+    }
+
+    /// Lets the application on some node make local reads, if the run has any.
+    pub(super) fn read_locally(&mut self, world: &mut World) {
+        if let Some(reader) = &mut self.local_reader {
+            reader.act(world, &self.plan, &self.operations);
         }
     }
 

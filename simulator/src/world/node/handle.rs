@@ -1,9 +1,12 @@
 //! Everything that makes one node act: faults, commands, and the events of the world.
 
+use std::time::Duration;
+
 use hovercraft_admin::start::{Socket, Startup, Write};
-use hovercraft_core::node::CommandError;
+use hovercraft_core::applier::{LocalQuery, LocalReadId};
+use hovercraft_core::node::{CommandError, LocalRead};
 use hovercraft_core::storage::Identity;
-use hovercraft_core::{MemberId, Node, NodeId};
+use hovercraft_core::{MemberId, Node, NodeId, Position};
 use r2p2::Instant;
 use r2p2::server::Via;
 
@@ -169,6 +172,24 @@ impl<'a> NodeMut<'a> {
     /// scenarios in which the replicas have to find the difference themselves.
     pub fn exempt_state(&mut self) {
         self.cx.checkers_of(self.id).exempt_state(NodeId(self.id));
+    }
+
+    /// Starts a local read that waits for the position `after`, for at most `timeout`. Returns `None`
+    /// if the node does not run or is paused. The result comes from
+    /// [`Host::take_local_replies`](super::host::Host::take_local_replies).
+    pub fn read_locally(&mut self, query: LocalQuery, after: Position, timeout: Duration) -> Option<LocalReadId> {
+        let host = &mut self.nodes[self.id];
+        if host.is_paused() {
+            return None;
+        }
+        host.take_left_report(self.cx.now());
+
+        let now = host.timer().local(self.cx.now());
+        let process = host.process_mut()?;
+        let id = process.local_reads().next_id();
+        process.read_locally(now, LocalRead { id, query, after, deadline: now + timeout });
+        self.drive();
+        Some(id)
     }
 
     // Commands of an operator (protocol.md §7.5, §7.6).

@@ -5,14 +5,15 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_admin::start::{Found, StartConfig, Startup, Write};
-use hovercraft_core::applier::{Applier, ApplierConfig, Work};
+use hovercraft_core::applier::{Applier, ApplierConfig, LocalReply, Work};
 use hovercraft_core::consensus::Role;
 use hovercraft_core::log::settings::Settings;
 use hovercraft_core::node::{StatusReport, StopReason};
 use hovercraft_core::session::SessionLimits;
 use hovercraft_core::storage::{Identity, Stored};
 use hovercraft_core::{
-    Addresses, Destination, LogIndex, MemberId, Membership, Mode, Node, NodeConfig, NodeId, Output, Term, UnixTime,
+    Addresses, Destination, LogIndex, MemberId, Membership, Mode, Node, NodeConfig, NodeId, Output, Position, Term,
+    UnixTime,
 };
 use prost::Message as _;
 use r2p2::{Address, Instant};
@@ -25,6 +26,7 @@ use super::process::{Drained, End, Process};
 use super::starter::{Launch, Starter};
 use super::traces::Traces;
 use crate::addresses::{addresses, after_moves, first_membership, member, octets};
+use crate::checkers::local_reads::LocalReads;
 use crate::checkers::process::ProcessCheckers;
 use crate::checkers::restored::Restored;
 use crate::checkers::{self, Checkers};
@@ -115,6 +117,8 @@ pub struct Host {
     others: Vec<Address>,
     /// Epoch of the latest membership in the node's log.
     epoch: u64,
+    /// The newest state that a local read of an earlier process has seen.
+    read_locally: Position,
 }
 
 /// The settings in which a host may differ from the others. They outlast its processes.
@@ -179,6 +183,7 @@ impl Host {
             role: None,
             others: Vec::new(),
             epoch: 0,
+            read_locally: Position::default(),
         }
     }
 
@@ -298,6 +303,12 @@ impl Host {
     pub fn spare(&mut self) {
         self.crash_after = None;
         self.volume.spare();
+    }
+
+    /// Takes the results of the [local reads](crate::world::NodeMut::read_locally) that the running
+    /// process has ended.
+    pub fn take_local_replies(&mut self) -> Vec<LocalReply> {
+        self.process.as_mut().map_or_else(Vec::new, |process| process.local_reads().take_replies())
     }
 
     // Parts and state that only the world uses.
@@ -541,7 +552,11 @@ impl Host {
         if let Some(store) = self.volume.snapshot_store().store() {
             applier = applier.with_store(Arc::clone(store));
         }
-        let process = self.process.insert(Process::new(node, applier, copies, checkers, self.settings.may_halt));
+        // Without the earlier log, only the leader knows how far reads have come, and it may be deposed.
+        let has_earlier_log = remembers && world.node.mode != Mode::Unreplicated;
+        let local_reads = LocalReads::new(if has_earlier_log { self.read_locally } else { Position::default() });
+        let process = Process::new(node, applier, copies, checkers, local_reads, self.settings.may_halt);
+        let process = self.process.insert(process);
         if world.varied_drivers {
             process.draw_habits(&mut stream(world.seed, "driver", number));
         }
@@ -563,6 +578,9 @@ impl Host {
             self.traces = Traces::default();
         }
         self.process.iter().for_each(|process| self.traces.follow(process.node()));
+        if let Some(process) = &mut self.process {
+            self.read_locally = process.local_reads().newest();
+        }
         self.stopped = reason.or(self.stopped.take());
         self.backlog.clear();
         self.timer.clear();
@@ -724,6 +742,8 @@ impl Host {
                         process.node_mut().answer_admin(&request, &status);
                     }
                 }
+                // The process has recorded the failure.
+                Output::LocalReadFailed { .. } => {}
                 Output::Stop(reason) => return End::Stopped(reason),
                 Output::Timeout(..) if process.service_due() <= now => {
                     process.serve(now, self.volume.snapshot_store(), checkers, drained);

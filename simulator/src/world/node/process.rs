@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_core::applier::{
-    Applier, ApplyPanic, ApplyReport, Committed, Effect, RestoreError, SLICE, StateDigest, Work,
+    Applier, ApplyPanic, ApplyReport, Committed, Effect, LocalReply, RestoreError, SLICE, StateDigest, Work,
 };
 use hovercraft_core::log::entry::Bundling;
-use hovercraft_core::node::StopReason;
+use hovercraft_core::node::{LocalRead, StopReason};
 use hovercraft_core::snapshot::{SnapshotInfo, SnapshotStoreEvent, SnapshotStoreWork};
 use hovercraft_core::storage::{StorageError, Stored};
 use hovercraft_core::{Node, Output};
@@ -18,6 +18,7 @@ use rand::Rng;
 use super::service_thread::{ServiceThread, Waiting};
 use crate::addresses::PEER_PORT;
 use crate::bundles;
+use crate::checkers::local_reads::LocalReads;
 use crate::checkers::notices::{self, Knowledge};
 use crate::checkers::process::ProcessCheckers;
 use crate::checkers::replies::Replies;
@@ -106,6 +107,7 @@ pub(crate) struct Process {
     /// Checks that the applier sends the replies that its work requires. It is created at the first
     /// work, if the checkers are on.
     owed_replies: Option<Replies>,
+    local_reads: LocalReads,
     /// See [`HostSettings::may_halt`](crate::world::HostSettings::may_halt).
     may_halt: bool,
     /// Whether a damaged snapshot has left the applier without a state, so that the node stops.
@@ -131,6 +133,7 @@ impl Process {
         applier: Applier,
         (twin, restored): (Option<Twin>, Option<Restored>),
         checkers: Option<ProcessCheckers>,
+        local_reads: LocalReads,
         may_halt: bool,
     ) -> Self {
         let self_check = SelfCheck::new(Party::Node(node.me().node().0));
@@ -147,6 +150,7 @@ impl Process {
             restored,
             self_check,
             checkers,
+            local_reads,
             may_halt,
             has_lost_state: false,
             reports_late: false,
@@ -208,6 +212,16 @@ impl Process {
         self.node.handle_persisted(now, number);
     }
 
+    /// Gives the node a local read.
+    pub(super) fn read_locally(&mut self, now: Instant, read: LocalRead) {
+        self.local_reads.submitted(&read);
+        self.node.read_locally(now, read);
+    }
+
+    pub(super) fn local_reads(&mut self) -> &mut LocalReads {
+        &mut self.local_reads
+    }
+
     /// Notes that the next step of the node carries out a command of an operator.
     pub(crate) fn note_command(&mut self) {
         self.checkers.iter_mut().for_each(ProcessCheckers::commanded);
@@ -230,6 +244,7 @@ impl Process {
         if let Some(checkers) = &mut self.checkers {
             drained.judge(checkers.output(now, &self.node, (self.applier.applied(), stored), &output));
         }
+        drained.judge(self.local_reads.output(&self.node, &output));
         output
     }
 
@@ -242,6 +257,8 @@ impl Process {
         let output = self.node.poll_output(now);
         let may_wait = match &output {
             Output::Timeout(at, _) => *at >= due,
+            // The reason for a failure is checked again before any read is executed.
+            Output::LocalReadFailed { .. } => true,
             Output::Apply(work) => matches!(work, Work::Probe { .. } | Work::Snapshot(_)),
             // A report of the applier moves entries out of the memory, which a leader then reads ahead.
             Output::SnapshotStore(SnapshotStoreWork::ReadJournal { .. }) => self.has_evicted,
@@ -366,6 +383,10 @@ impl Process {
             Work::Snapshot(_) if self.applier.halted().is_some() => {
                 self.node.handle_snapshot_store(now, SnapshotStoreEvent::NotSaved(None));
             }
+            Work::LocalRead { .. } if self.applier.halted().is_some() => {
+                self.applier.handle(work, &mut |_, _| ()).expect("a halted applier executes nothing");
+                self.finish_local_reads(now, drained);
+            }
             _ if self.applier.halted().is_some() => self.overtake_panic(work, checkers),
             Work::Snapshot(ref wanted) => {
                 if checkers.are_on() {
@@ -386,6 +407,7 @@ impl Process {
                     self.lose_state(error);
                     return None;
                 }
+                self.finish_local_reads(now, drained);
                 if handled.is_err() && self.may_halt {
                     self.restored.iter_mut().for_each(Restored::lose_track);
                     self.flush(now, drained);
@@ -401,6 +423,18 @@ impl Process {
             }
         }
         None
+    }
+
+    /// Checks the results of the local reads that the applier has just executed, and tells the node.
+    fn finish_local_reads(&mut self, now: Instant, drained: &mut Drained) {
+        let replies: Vec<LocalReply> = self.applier.take_local_replies().collect();
+        for reply in replies {
+            if let Some(twin) = self.twin.as_mut().filter(|_| self.applier.halted().is_none()) {
+                twin.expect_local(&reply);
+            }
+            self.node.handle_local_read_finished(now, reply.id);
+            drained.judge(self.local_reads.executed(&self.node, &self.applier, reply));
+        }
     }
 
     /// Passes work to the applier, and checks each operation. Returns whether the work is complete.

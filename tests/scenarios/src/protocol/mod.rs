@@ -45,6 +45,7 @@
 //! - §5.8, a restarted node uses the reply to a question that it asked before:
 //!   `reads::a_restarted_node_ignores_positions_requested_before_the_restart`
 //! - §5.10, a watcher is behind a lossy or narrow link, far away, or silent: `watchers`
+//! - §5.13, a local read meets a replica that lags, restarts, halts or diverges: `local_reads`
 //! - §6.6, a commit notice or an AggCommit overtakes its Append on a follower with a divergent log:
 //!   `messages::a_commit_notice_commits_nothing_in_a_divergent_log`,
 //!   `aggregator::an_agg_commit_commits_nothing_in_a_divergent_log`

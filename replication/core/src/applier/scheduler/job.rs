@@ -8,7 +8,7 @@ use bytes::Bytes;
 use crate::applier::failure::{Cause, Panic};
 use crate::applier::replicated::Replicated;
 use crate::applier::reply_writer::{self, Origin, ReplyWriter, Response};
-use crate::applier::{ApplierCounters, Transmit};
+use crate::applier::{ApplierCounters, LocalReadId, LocalReply, Transmit};
 use crate::id::LogIndex;
 use crate::log::entry::RequestHead;
 use crate::panics::catch;
@@ -57,6 +57,8 @@ pub(super) struct Task {
     /// Whether the request is a direct read: one that a single node answers without adding an entry
     /// to the log.
     pub(super) is_direct: bool,
+    /// The id of the request, if it is a local read.
+    pub(super) local_read: Option<LocalReadId>,
 }
 
 impl Job {
@@ -150,6 +152,11 @@ impl Job {
         if let (Some((request, origin)), None) = (&self.task.answer_to, &self.panic) {
             reply_writer.send_as(*origin, request, &Response::of_reply(index, &self.reply), counters, send);
         }
+    }
+
+    /// Returns the result of this job, if it is a local read. Call it after [`answer`](Self::answer).
+    pub(in crate::applier) fn local_reply(&self) -> Option<LocalReply> {
+        self.task.local_read.map(|id| LocalReply::of_request(id, &self.reply))
     }
 
     /// Hands back the partitions of the service's state that this job borrowed to execute a write,

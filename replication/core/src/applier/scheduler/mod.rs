@@ -28,12 +28,12 @@ use r2p2::{Address, Instant};
 
 use super::health::Health;
 use super::reply_writer::Origin;
-use super::{ApplierCounters, Committed, Work};
+use super::{ApplierCounters, Committed, LocalQuery, Work};
 use crate::id::{LogIndex, NodeId};
 use crate::log::entry::{Bundling, EntryKind};
 use crate::log::tick_entry::TickEntry;
 use crate::panics::catch;
-use crate::service::{Access, Class, ClientId, Partitions, QueryContext};
+use crate::service::{Access, Caller, Class, ClientId, Partitions, QueryContext};
 use crate::session::SessionTable;
 use fences::Fences;
 use job::Task;
@@ -396,7 +396,9 @@ impl Scheduler {
         }
         let committed = match work {
             Work::Apply(committed) => committed,
-            Work::Query { .. } => return self.plan_request(lender.service, work),
+            Work::Query { .. } | Work::LocalRead { query: LocalQuery::Request(_), .. } => {
+                return self.plan_request(lender.service, work);
+            }
             Work::RetransmitReply { .. } | Work::Probe { .. } | Work::Retransmit { .. } => return Some(Plan::default()),
             _ => return None,
         };
@@ -571,6 +573,7 @@ impl Scheduler {
                 request.session.is_none_or(|session| lender.sessions.would_admit(session, request.key))
             }
             Work::Query { request, .. } => lender.sessions.may_read_directly(request),
+            Work::LocalRead { query: LocalQuery::Request(_), .. } => true,
             _ => false,
         };
         let is_due = |timer: Option<Instant>| timer.is_some_and(|at| at <= slot.at.1);
@@ -620,7 +623,8 @@ impl Scheduler {
             Class::Write => Access::Exclusive,
         };
         let mut head = *request.head;
-        let caller = lender.sessions.caller(&head);
+        let local_read = if let Work::LocalRead { id, .. } = slot.work { Some(id) } else { None };
+        let caller = if local_read.is_some() { Caller::NONE } else { lender.sessions.caller(&head) };
         if let Some(address) = slot.translated {
             head.client = address;
         }
@@ -635,6 +639,7 @@ impl Scheduler {
             index,
             answer_to: request.is_answered.then_some((head, lender.origin.with_timing(slot.work.timing()))),
             is_direct: matches!(slot.work, Work::Query { .. }),
+            local_read,
         };
         let job = Job::new(task, lender.reply_max, self.spare.pop());
         slot.state = State::Running;

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use r2p2::{Address, Instant};
 
 use super::Job;
-use crate::applier::{Committed, Work};
+use crate::applier::{Committed, LocalQuery, Work};
 use crate::id::{LogIndex, NodeId};
 use crate::log::entry::{EntryKind, RequestHead};
 use crate::service::{Class, PartitionSet};
@@ -101,6 +101,9 @@ impl<'a> Request<'a> {
         match work {
             Work::Query { request, body, .. } => {
                 Some(Self { head: request, body, class: Class::Read, is_answered: true })
+            }
+            Work::LocalRead { query: LocalQuery::Request(body), .. } => {
+                Some(Self { head: &RequestHead::NONE, body, class: Class::Read, is_answered: false })
             }
             Work::Apply(Committed { entry, body, replayed, .. })
                 if entry.kind == EntryKind::Request && !entry.is_refused() =>

@@ -24,6 +24,16 @@ r2p2::counters! {
     /// Reads that had to ask for a new Raft read index, because a different leader's entry turned
     /// up at their first read index.
     direct_reads_displaced,
+    /// Local reads that the node's own process has made, including those for the service's metrics.
+    local_reads_received,
+    /// Local reads refused because the replica was catching up, halted, diverged or under repair.
+    local_reads_refused_unavailable,
+    /// Local reads refused because too many were pending.
+    local_reads_refused_full,
+    /// Local reads that timed out while they waited for their position or for the service.
+    local_reads_refused_timeout,
+    /// Local reads refused because of their request, or a position of another cluster.
+    local_reads_refused_invalid,
     /// Requests for a read index that this node has sent to the leader. Each covers all direct
     /// reads (reads without a log entry) that arrived since the previous request.
     read_indexes_requested,

@@ -5,7 +5,7 @@ use r2p2::{Address, Instant};
 
 use super::admin_request::AdminRequest;
 use super::changed_replies::ChangedReplies;
-use crate::applier::Work;
+use crate::applier::{LocalReadError, LocalReadId, Work};
 use crate::id::{LogIndex, MemberId, NodeId};
 use crate::membership::Membership;
 use crate::service::Incompatibility;
@@ -43,6 +43,13 @@ pub enum Output {
     /// An administrative request about the node or its cluster has arrived. The caller must pass it
     /// to the node's `serve_admin` method to have it answered.
     Admin(AdminRequest),
+    /// Fail a local read. If the applier already has it, ignore its result.
+    LocalReadFailed {
+        /// The read that has failed.
+        id: LocalReadId,
+        /// The error for its caller.
+        error: LocalReadError,
+    },
     /// Stop this node, and report the reason.
     Stop(StopReason),
     /// Wait for input, at most until this time. The text names what is due then.

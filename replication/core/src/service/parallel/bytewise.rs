@@ -12,7 +12,7 @@ use r2p2::Instant;
 
 use super::{Layer, Needs, Parallel, Partitions, Parts, check_count, missing, restore_timer};
 use crate::service::{
-    BoxError, Bytewise, Class, ClientId, Context, Descriptor, QueryContext, Reply, SessionEnd, SnapshotView,
+    BoxError, Bytewise, Class, ClientId, Context, Descriptor, Metrics, QueryContext, Reply, SessionEnd, SnapshotView,
     StateMachine, Timers, Versions,
 };
 use crate::snapshot::blocks::{BlockReader, BlockWriter};
@@ -120,6 +120,10 @@ impl<M: ParallelMachine> StateMachine for Parallel<M, Bytewise> {
 
     fn state_hash(&self) -> Option<u64> {
         self.hash(M::state_hash)
+    }
+
+    fn metrics(&self, metrics: &mut Metrics) {
+        self.collect_metrics(M::metrics, metrics);
     }
 
     fn snapshot(&self) -> Vec<u8> {

@@ -24,7 +24,7 @@ use std::sync::Arc;
 
 use r2p2::Instant;
 
-use super::{ClientId, Context, PartitionScope, SessionEnd, Timers, Valuewise};
+use super::{ClientId, Context, Metrics, PartitionScope, SessionEnd, Timers, Valuewise};
 use crate::mixing::mix;
 pub use bytewise::ParallelMachine;
 pub(super) use lending::Filter;
@@ -232,6 +232,12 @@ impl<S, Kind: Layer<S>> Parallel<S, Kind> {
     /// `number` of the service's state. Such a timer accesses several partitions when it fires.
     fn follow_across(&mut self, number: u64) {
         self.across.follow(number, self.parts.partition(number).timers.next_across());
+    }
+
+    fn collect_metrics(&self, of_state: fn(&S, &mut Metrics), metrics: &mut Metrics) {
+        for (number, state) in self.iter().enumerate() {
+            of_state(state, &mut metrics.with_label("partition", number));
+        }
     }
 
     fn hash(&self, of_state: fn(&S) -> Option<u64>) -> Option<u64> {

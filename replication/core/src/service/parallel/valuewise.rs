@@ -11,7 +11,7 @@ use super::{Layer, Needs, Parallel, Partitions, Parts, check_count, missing, res
 use crate::service::adapter::{read, refuse_unknown};
 use crate::service::codec::{decode_request, encode_into};
 use crate::service::{
-    Class, ClientId, Context, Migration, QueryContext, Reply, Service, SessionEnd, Timers, Valuewise,
+    Class, ClientId, Context, Metrics, Migration, QueryContext, Reply, Service, SessionEnd, Timers, Valuewise,
 };
 
 /// A [`Service`] whose long requests run on worker threads. Start it as [`Parallel<Self>`].
@@ -147,6 +147,10 @@ impl<S: ParallelService> Service for Parallel<S> {
 
     fn state_hash(&self) -> Option<u64> {
         self.hash(S::state_hash)
+    }
+
+    fn metrics(&self, metrics: &mut Metrics) {
+        self.collect_metrics(S::metrics, metrics);
     }
 
     fn migration() -> Option<Migration<Self>> {

@@ -35,6 +35,7 @@ use status_requests::StatusRequests;
 
 use super::data::Data;
 use super::error::{NodeError, StartError};
+use super::local::{Attachment, LocalReplica};
 use super::process::{Endpoint, NetworkChange, Process, REQUESTS};
 use super::role_watch::Publisher;
 use super::stale_store::StaleStoreMark;
@@ -47,6 +48,8 @@ const TIME_OF_DAY_EVERY: Duration = Duration::from_millis(100);
 
 /// This node's replica of one group.
 pub(super) struct Group {
+    /// Declared first, so that pending local reads fail before the service's memory is freed.
+    local: Attachment,
     node: Node,
     execution: Box<dyn Execution>,
     snapshot_store: SnapshotThread,
@@ -82,6 +85,7 @@ impl Group {
         (stored, snapshot_store, mut durable): Data,
         (mut service, versions, stamp): (Box<dyn Machine>, Arc<Versions>, Option<Stamp>),
         publisher: Publisher,
+        local: LocalReplica,
         endpoint: &mut Endpoint,
     ) -> Result<Self, StartError> {
         let Startup { identity: Identity { member, boot_id, membership, cluster, .. }, stale_store, .. } = startup;
@@ -145,14 +149,23 @@ impl Group {
         }
         // A slow read must not delay heartbeats.
         let has_apply_thread = reads_disk || config.threads.are_two(cores);
-        let setup =
-            Setup { applier, snapshot_store: snapshot_store.handle(), clock, waker, node: id, on_panic, recorder };
+        let setup = Setup {
+            applier,
+            snapshot_store: snapshot_store.handle(),
+            local: local.clone(),
+            clock,
+            waker,
+            node: id,
+            on_panic,
+            recorder,
+        };
         let execution: Box<dyn Execution> = if has_apply_thread {
             Box::new(Threaded::spawn(setup, endpoint.take_replies(config)).map_err(StartError::Thread)?)
         } else {
             Box::new(Inline::new(setup))
         };
         Ok(Self {
+            local: local.attach(endpoint.waker(), config.client_options().timeout),
             node,
             execution,
             snapshot_store,
@@ -215,6 +228,10 @@ impl Group {
     ///
     /// If only datagrams have arrived since the last call, does only the work that they cause.
     pub(super) fn advance(&mut self, mut now: Instant, process: &mut Process) -> Result<Instant, NodeError> {
+        // This precedes the timers, so that a read that has finished does not time out.
+        if self.local.has_events() {
+            self.take_local_events(now);
+        }
         // An unreplicated node may have no timeouts.
         let is_rare = process.has_news() || now >= self.timeout || process.is_network_check_due(now);
         if is_rare {
@@ -238,6 +255,15 @@ impl Group {
         }
         self.publisher.publish(self.node.role(), self.ready_until);
         Ok(now)
+    }
+
+    /// Passes local reads to the node core, and queues a local request for the status.
+    #[inline(never)]
+    fn take_local_events(&mut self, now: Instant) {
+        let wants_status = self.local.forward_events(now, &mut self.node);
+        if wants_status && self.status_requests.expect_report(now) {
+            self.execution.request_report();
+        }
     }
 
     /// Passes the infrequent events to the node core: network changes, free disk space, timeouts,
@@ -267,7 +293,10 @@ impl Group {
         if !self.status_requests.are_due(now, self.execution.take_report()) {
             return Ok(());
         }
-        let status = self.status(now, process).encode_to_vec();
+        let status = self.status(now, process);
+        self.local.answer_status(&status);
+
+        let status = status.encode_to_vec();
         for request in self.status_requests.drain() {
             self.node.answer_admin(&request, &status);
         }
@@ -362,6 +391,7 @@ impl Group {
                         self.execution.request_report();
                     }
                 }
+                Output::LocalReadFailed { id, error } => self.local.fail(id, error),
                 Output::Persist(batch) => process.persist(batch),
                 Output::Stop(reason) => {
                     self.stale_store.follow(&self.node);

@@ -37,14 +37,20 @@ impl StatusRequests {
     /// Queues a request, or drops it if too many wait. Returns whether the caller must ask the
     /// applier for a report, because no earlier request has done so.
     pub(super) fn push(&mut self, now: Instant, request: AdminRequest) -> bool {
-        let is_first = self.waiting.is_empty();
-        if is_first {
-            self.deadline = now + REPORT_TIMEOUT;
-        }
         if self.waiting.len() < WAITING_MAX {
             self.waiting.push(request);
         } else {
             self.counters.admin_requests_dropped_full += 1;
+        }
+        self.expect_report(now)
+    }
+
+    /// Starts to wait for a report of the applier. Returns whether the caller must ask for it,
+    /// because no earlier request has done so.
+    pub(super) fn expect_report(&mut self, now: Instant) -> bool {
+        let is_first = self.deadline == Instant::FAR_FUTURE;
+        if is_first {
+            self.deadline = now + REPORT_TIMEOUT;
         }
         is_first
     }

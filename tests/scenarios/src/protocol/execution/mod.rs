@@ -1,5 +1,6 @@
-//! Execution of the log: replicas that diverge, changed builds, and worker threads.
+//! Execution of the log: replicas that diverge, changed builds, local reads, and worker threads.
 
 mod divergence;
+mod local_reads;
 mod replay;
 mod workers;

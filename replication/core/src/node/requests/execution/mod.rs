@@ -29,10 +29,10 @@ use self::reads_alone::ReadsAlone;
 use self::replay::{Comparison, Replay};
 use super::bodies::Bodies;
 use crate::applier::digests::StateDigest;
-use crate::applier::{Committed, Halt, Part, Work};
+use crate::applier::{Committed, Halt, Part, Unavailable, Work};
 use crate::config::{Mode, NodeConfig};
 use crate::consensus::Consensus;
-use crate::id::{LogIndex, MemberId};
+use crate::id::{ClusterId, LogIndex, MemberId};
 use crate::log::Log;
 use crate::log::entry::{Entry, EntryKind, RequestHead};
 use crate::log::settings::Skip;
@@ -217,6 +217,30 @@ impl Execution {
     /// state may leave the node.
     pub(crate) fn is_verified(&self) -> bool {
         self.replay.next().is_none()
+    }
+
+    /// Checks whether a local read may see the state after the dispatched entries (protocol.md
+    /// §5.13).
+    pub(crate) fn check_readable(&self, log: &Log, cluster: ClusterId) -> Result<(), Unavailable> {
+        if self.config.mode == Mode::Unreplicated {
+            return Ok(());
+        }
+        if self.divergence.diverged_at().is_some() {
+            return Err(Unavailable::Diverged);
+        }
+        if let Some(index) = self.halted() {
+            return Err(Unavailable::Halted(index));
+        }
+        if self.installing.is_some() {
+            return Err(Unavailable::Restoring);
+        }
+
+        // Earlier reads may have seen any entry that was stored before the start, or dispatched before
+        // a reset. A node that has lost its log learns from the leader how far they may have come.
+        let is_current = self.dispatched >= self.restored.max(self.reached) && self.up_to_date_at().is_some();
+        // Before its first settings, the state has no active version or is that of a replaced cluster.
+        let is_of_cluster = cluster.is_complete() && log.settings_at(self.dispatched).cluster == cluster;
+        if is_current && is_of_cluster { Ok(()) } else { Err(Unavailable::CatchingUp) }
     }
 
     /// Whether this node, while replaying its log after a restart, has yet to re-execute the entry

@@ -15,6 +15,7 @@ use super::{Backlog, Execution, Job, OnPanic, Progress, Report, Setup, execute};
 use crate::metrics::telemetry::Recorder;
 use crate::node::NodeError;
 use crate::node::group::snapshot_store::SnapshotStoreHandle;
+use crate::node::local::LocalReplica;
 use crate::node::process::REQUESTS;
 
 /// Maximum time for which the network thread executes operations before it returns to network I/O.
@@ -32,6 +33,7 @@ pub(in crate::node::group) struct Inline {
     /// The applier's progress after its latest run, kept until the network loop takes it.
     progress: Option<Progress>,
     snapshot_store: SnapshotStoreHandle,
+    local: LocalReplica,
     clock: Clock,
     on_panic: OnPanic,
     backlog: Backlog,
@@ -57,7 +59,7 @@ enum Slot {
 
 impl Inline {
     pub(in crate::node::group) fn new(
-        Setup { applier, snapshot_store, clock, waker, node, on_panic, recorder }: Setup,
+        Setup { applier, snapshot_store, local, clock, waker, node, on_panic, recorder }: Setup,
     ) -> Self {
         Self {
             workers: Workers::new((node, on_panic), clock, applier.workers(), Arc::new(move || waker.wake())),
@@ -65,6 +67,7 @@ impl Inline {
             progress: None,
             applier: Slot::Ready(Box::new(applier)),
             snapshot_store,
+            local,
             clock,
             on_panic,
             backlog: Backlog::default(),
@@ -154,10 +157,14 @@ impl Execution for Inline {
             self.progress = Some(Progress::of(applier, now));
             self.is_waiting |= self.backlog.is_empty() && applier.is_idle();
         }
-        self.snapshot_store.check_tables().map(|()| true).map_err(|error| {
+        if let Err(error) = self.snapshot_store.check_tables() {
             replies.clear();
-            StopReason::from(error).into()
-        })
+            return Err(StopReason::from(error).into());
+        }
+        if let Slot::Ready(applier) = &mut self.applier {
+            self.local.deliver_replies(applier);
+        }
+        Ok(true)
     }
 
     fn answered(&mut self, now: Instant) {

@@ -23,6 +23,7 @@ use super::snapshot_store::SnapshotStoreHandle;
 use crate::metrics::telemetry::{Recorder, StageTimes};
 use crate::metrics::{QueueCounters, QueueGauges, of_part};
 use crate::node::NodeError;
+use crate::node::local::LocalReplica;
 use crate::node::process::REQUESTS;
 
 /// A piece of work for the applier, which executes committed entries. The second element is present
@@ -67,6 +68,8 @@ fn execute(
 pub(super) struct Setup {
     pub(super) applier: Applier,
     pub(super) snapshot_store: SnapshotStoreHandle,
+    /// Gets the results of local reads.
+    pub(super) local: LocalReplica,
     pub(super) clock: Clock,
     /// Wakes the network thread.
     pub(super) waker: Waker,

@@ -18,6 +18,7 @@ use crate::node::group::execution::workers::{Workers, polling};
 use crate::node::group::execution::{Job, OnPanic, Progress, Report, Setup, execute, split_first};
 use crate::node::group::snapshot_store::SnapshotStoreHandle;
 use crate::node::handoff::{Returner, WakeFlag};
+use crate::node::local::LocalReplica;
 use crate::node::process::{REQUESTS, ReplySender};
 
 /// Number of operations and other work items at which a batch for the apply thread is full. That
@@ -77,6 +78,7 @@ impl Drop for EndGuard {
 pub(super) struct ApplyThread {
     applier: Applier,
     snapshot_store: SnapshotStoreHandle,
+    local: LocalReplica,
     answers: ReplySender,
     clock: Clock,
     waker: Waker,
@@ -98,7 +100,7 @@ pub(super) struct ApplyThread {
 
 impl ApplyThread {
     pub(super) fn new(
-        Setup { applier, snapshot_store, clock, waker, node, on_panic, recorder }: Setup,
+        Setup { applier, snapshot_store, local, clock, waker, node, on_panic, recorder }: Setup,
         answers: ReplySender,
         shared: Arc<Shared>,
     ) -> Self {
@@ -109,6 +111,7 @@ impl ApplyThread {
             bell,
             applier,
             snapshot_store,
+            local,
             answers,
             clock,
             waker,
@@ -281,6 +284,7 @@ impl ApplyThread {
         }
         self.is_unflushed = false;
         self.snapshot_store.check_tables().map_err(StopReason::from)?;
+        self.local.deliver_replies(&mut self.applier);
         let batch = &mut self.batch;
         self.applier.flush(&mut |to, packet| batch.push(REQUESTS, to, packet));
         if !self.batch.is_empty() {

@@ -170,6 +170,7 @@ fn spawn(gate: Arc<Gate>) -> (Sockets, Threaded) {
     let setup = Setup {
         applier,
         snapshot_store: snapshot_store.handle(),
+        local: crate::node::LocalReplica::new(),
         clock,
         waker,
         node,

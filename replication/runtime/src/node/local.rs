@@ -1,0 +1,414 @@
+//! Passes local reads between the application's threads and the node's: [`LocalReplica`].
+//!
+//! The node core decides what happens to a read (protocol.md §5.13). A caller queues its call here
+//! and wakes the network thread. The thread that executes the read wakes the caller directly.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::future::poll_fn;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{self, Poll, Wake};
+use std::thread::{self, Thread};
+use std::time::Duration;
+
+use bytes::Bytes;
+use hovercraft_core::Position;
+use hovercraft_core::applier::{Applier, LocalAnswer, LocalQuery, LocalReadError, LocalReadId, Unavailable};
+use hovercraft_core::client::CallError;
+use hovercraft_core::node::{LocalRead, Node, StatusReport};
+use hovercraft_core::service::Metrics;
+use r2p2::Instant;
+use r2p2_udp::{Clock, Waker};
+
+/// Time within which the service must deliver its metrics. It is short, because a scrape of the
+/// node's own metrics waits for it.
+const METRICS_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// A handle for reading the replica of a node in this process, without the network.
+///
+/// Create it once, and pass a clone in the [`Parts`](super::Parts) of every start. Calls fail while
+/// no node runs. The futures work on any executor, because the node's threads enforce their
+/// deadlines. Dropping a future cancels its call.
+#[derive(Clone, Default)]
+pub struct LocalReplica(Arc<Shared>);
+
+#[derive(Default)]
+struct Shared {
+    /// Whether the [`Inbox`] may have events. The network thread checks it without the lock.
+    has_events: AtomicBool,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    /// Wakes the network thread. `None` while no node runs.
+    network: Option<Waker>,
+    next_id: u64,
+    /// One element for each future that is alive.
+    calls: BTreeMap<LocalReadId, Call>,
+    inbox: Inbox,
+}
+
+/// Events that the network thread has yet to pass to the node core.
+///
+/// They need no limit of their own: a submitted read belongs to a future that is alive, and the
+/// other events concern reads that the core has admitted.
+#[derive(Default)]
+struct Inbox {
+    submitted: BTreeMap<LocalReadId, Submitted>,
+    cancelled: Vec<LocalReadId>,
+    finished: Vec<LocalReadId>,
+    wants_status: bool,
+}
+
+struct Submitted {
+    query: LocalQuery,
+    after: Position,
+}
+
+enum Question {
+    Service(Submitted),
+    Status,
+}
+
+enum Answer {
+    Service(LocalAnswer),
+    Status(Box<StatusReport>),
+}
+
+enum Call {
+    Waiting { is_for_status: bool, waker: Option<task::Waker> },
+    Done(Result<Answer, LocalReadError>),
+}
+
+impl LocalReplica {
+    /// Creates a handle that belongs to no node yet.
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Executes the read `request` on this node's replica, once that has reached the position
+    /// `after`. With `Position::default()`, it does not wait.
+    ///
+    /// # Errors
+    /// If the replica cannot be read, does not reach the position within the client timeout, or the
+    /// request fails.
+    pub async fn read(&self, request: Bytes, after: Position) -> Result<Bytes, CallError> {
+        let question = Question::Service(Submitted { query: LocalQuery::Request(request), after });
+        match self.call(question).await? {
+            Answer::Service(LocalAnswer::Reply(reply)) => Ok(reply),
+            _ => unreachable!("a request is answered with a reply"),
+        }
+    }
+
+    /// Like [`read`](Self::read), but blocks the thread.
+    ///
+    /// # Errors
+    /// As for [`read`](Self::read).
+    pub fn blocking_read(&self, request: Bytes, after: Position) -> Result<Bytes, CallError> {
+        block_on(self.read(request, after))
+    }
+
+    /// Collects the service's metrics from this node's replica.
+    ///
+    /// # Errors
+    /// If the replica cannot be read, or the service is busy, panics or produces invalid metrics.
+    pub async fn service_metrics(&self) -> Result<Metrics, LocalReadError> {
+        let question = Question::Service(Submitted { query: LocalQuery::Metrics, after: Position::default() });
+        match self.call(question).await? {
+            Answer::Service(LocalAnswer::Metrics(metrics)) => Ok(*metrics),
+            _ => unreachable!("a query for metrics is answered with metrics"),
+        }
+    }
+
+    /// Like [`service_metrics`](Self::service_metrics), but blocks the thread. It times out even
+    /// if the network thread hangs, so that a health check behind it can still report that.
+    ///
+    /// # Errors
+    /// As for [`service_metrics`](Self::service_metrics).
+    pub fn blocking_service_metrics(&self) -> Result<Metrics, LocalReadError> {
+        let clock = Clock::new();
+        let deadline = clock.now() + 2 * METRICS_TIMEOUT;
+        let mut metrics = std::pin::pin!(self.service_metrics());
+        loop {
+            if let Poll::Ready(result) = poll_on_thread(metrics.as_mut()) {
+                return result;
+            }
+            let now = clock.now();
+            if now >= deadline {
+                return Err(LocalReadError::Timeout);
+            }
+            thread::park_timeout(deadline.since(now));
+        }
+    }
+
+    /// Returns the status that the node would report to an operator, or `None` if it does not run.
+    pub async fn status(&self) -> Option<StatusReport> {
+        match self.call(Question::Status).await.ok()? {
+            Answer::Status(status) => Some(*status),
+            Answer::Service(_) => unreachable!("a query for the status is answered with a status"),
+        }
+    }
+
+    async fn call(&self, question: Question) -> Result<Answer, LocalReadError> {
+        let pending = self.submit(question)?;
+        poll_fn(|context| pending.poll(context)).await
+    }
+
+    fn submit(&self, question: Question) -> Result<Pending<'_>, LocalReadError> {
+        let mut state = self.lock();
+        if state.network.is_none() {
+            return Err(LocalReadError::Unavailable(Unavailable::NotRunning));
+        }
+
+        let id = LocalReadId(state.next_id);
+        state.next_id += 1;
+        state.calls.insert(id, Call::Waiting { is_for_status: matches!(question, Question::Status), waker: None });
+        match question {
+            Question::Service(read) => _ = state.inbox.submitted.insert(id, read),
+            Question::Status => state.inbox.wants_status = true,
+        }
+
+        self.wake_network(state);
+        Ok(Pending { replica: self, id })
+    }
+
+    /// Connects this handle to a starting node, whose network thread `network` wakes. Requests
+    /// time out after `timeout`.
+    pub(super) fn attach(&self, network: Waker, timeout: Duration) -> Attachment {
+        let mut state = self.lock();
+        state.network = Some(network);
+        state.inbox = Inbox::default();
+        Attachment { replica: self.clone(), timeout }
+    }
+
+    /// Hands the results of the local reads that `applier` has finished to their callers.
+    #[inline]
+    pub(super) fn deliver_replies(&self, applier: &mut Applier) {
+        if applier.has_local_replies() {
+            self.deliver_all(applier);
+        }
+    }
+
+    #[inline(never)]
+    fn deliver_all(&self, applier: &mut Applier) {
+        let mut state = self.lock();
+        let mut wakers = Vec::new();
+        for reply in applier.take_local_replies() {
+            state.inbox.finished.push(reply.id);
+            wakers.extend(state.calls.get_mut(&reply.id).and_then(|call| call.end(reply.result.map(Answer::Service))));
+        }
+
+        // The freed slots are urgent only if another read may be waiting for one.
+        if state.calls.values().any(|call| matches!(call, Call::Waiting { .. })) {
+            self.wake_network(state);
+        } else {
+            self.0.has_events.store(true, Ordering::Release);
+            drop(state);
+        }
+        wakers.into_iter().for_each(task::Waker::wake);
+    }
+
+    fn wake_network(&self, state: MutexGuard<'_, State>) {
+        self.0.has_events.store(true, Ordering::Release);
+        let network = state.network.clone();
+        drop(state);
+        if let Some(network) = network {
+            network.wake();
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl fmt::Debug for LocalReplica {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("LocalReplica").finish_non_exhaustive()
+    }
+}
+
+impl Call {
+    /// Stores the result, unless the call already has one. Returns the waker of its caller.
+    fn end(&mut self, result: Result<Answer, LocalReadError>) -> Option<task::Waker> {
+        let Self::Waiting { waker, .. } = self else { return None };
+        let waker = waker.take();
+        *self = Self::Done(result);
+        waker
+    }
+}
+
+/// The caller's side of a call. Dropping it cancels the call.
+struct Pending<'a> {
+    replica: &'a LocalReplica,
+    id: LocalReadId,
+}
+
+impl Pending<'_> {
+    fn poll(&self, context: &task::Context<'_>) -> Poll<Result<Answer, LocalReadError>> {
+        let mut state = self.replica.lock();
+        if let Some(Call::Waiting { waker, .. }) = state.calls.get_mut(&self.id) {
+            *waker = Some(context.waker().clone());
+            return Poll::Pending;
+        }
+        match state.calls.remove(&self.id) {
+            Some(Call::Done(result)) => Poll::Ready(result),
+            _ => unreachable!("a call is not polled after its result"),
+        }
+    }
+}
+
+impl Drop for Pending<'_> {
+    fn drop(&mut self) {
+        let mut state = self.replica.lock();
+        let call = state.calls.remove(&self.id);
+        let is_unanswered_read = matches!(call, Some(Call::Waiting { is_for_status: false, .. }));
+        if is_unanswered_read && state.inbox.submitted.remove(&self.id).is_none() {
+            // The core learns of this before the next read, so the thread need not wake up now.
+            state.inbox.cancelled.push(self.id);
+            self.replica.0.has_events.store(true, Ordering::Release);
+        }
+        // Dropping a waker runs the executor's code, which must not find the lock held.
+        drop(state);
+        drop(call);
+    }
+}
+
+/// The network thread's side of a [`LocalReplica`]. Dropping it fails all pending calls.
+pub(super) struct Attachment {
+    replica: LocalReplica,
+    timeout: Duration,
+}
+
+impl Attachment {
+    /// Whether [`forward_events`](Self::forward_events) may have something to do.
+    #[inline]
+    pub(super) fn has_events(&self) -> bool {
+        self.replica.0.has_events.load(Ordering::Acquire)
+    }
+
+    /// Passes finished, cancelled and new reads to `node`. Returns whether a caller has asked for
+    /// the node's status.
+    pub(super) fn forward_events(&self, now: Instant, node: &mut Node) -> bool {
+        let mut state = self.replica.lock();
+        self.replica.0.has_events.store(false, Ordering::Relaxed);
+        let inbox = std::mem::take(&mut state.inbox);
+        drop(state);
+
+        for id in inbox.cancelled {
+            node.cancel_local_read(id);
+        }
+        for id in inbox.finished {
+            node.handle_local_read_finished(now, id);
+        }
+        for (id, Submitted { query, after }) in inbox.submitted {
+            let timeout = if query == LocalQuery::Metrics { METRICS_TIMEOUT } else { self.timeout };
+            node.read_locally(now, LocalRead { id, query, after, deadline: now + timeout });
+        }
+        inbox.wants_status
+    }
+
+    /// Ends the read `id` with `error`, unless it has already ended.
+    pub(super) fn fail(&self, id: LocalReadId, error: LocalReadError) {
+        let waker = self.replica.lock().calls.get_mut(&id).and_then(|call| call.end(Err(error)));
+        if let Some(waker) = waker {
+            waker.wake();
+        }
+    }
+
+    /// Answers all calls that wait for the node's status.
+    pub(super) fn answer_status(&self, status: &StatusReport) {
+        let mut state = self.replica.lock();
+        let waiting = state.calls.values_mut().filter(|call| matches!(call, Call::Waiting { is_for_status: true, .. }));
+        let wakers: Vec<_> =
+            waiting.filter_map(|call| call.end(Ok(Answer::Status(Box::new(status.clone()))))).collect();
+        drop(state);
+        wakers.into_iter().for_each(task::Waker::wake);
+    }
+}
+
+impl Drop for Attachment {
+    fn drop(&mut self) {
+        let stopped = || Err(LocalReadError::Unavailable(Unavailable::NotRunning));
+        let mut state = self.replica.lock();
+        state.network = None;
+        state.inbox = Inbox::default();
+        let wakers: Vec<_> = state.calls.values_mut().filter_map(|call| call.end(stopped())).collect();
+        drop(state);
+        wakers.into_iter().for_each(task::Waker::wake);
+    }
+}
+
+/// Runs a future of a [`LocalReplica`] to completion on the calling thread.
+pub fn block_on<F: Future>(future: F) -> F::Output {
+    let mut future = std::pin::pin!(future);
+    loop {
+        match poll_on_thread(future.as_mut()) {
+            Poll::Ready(output) => return output,
+            Poll::Pending => thread::park(),
+        }
+    }
+}
+
+/// Polls `future` with a waker that unparks the calling thread.
+fn poll_on_thread<F: Future>(future: std::pin::Pin<&mut F>) -> Poll<F::Output> {
+    struct Unparker(Thread);
+
+    impl Wake for Unparker {
+        fn wake(self: Arc<Self>) {
+            self.0.unpark();
+        }
+    }
+
+    let waker = task::Waker::from(Arc::new(Unparker(thread::current())));
+    future.poll(&mut task::Context::from_waker(&waker))
+}
+
+#[cfg(test)]
+mod tests {
+    use hovercraft_core::client::{CallErrorKind, Executed};
+
+    use super::*;
+
+    fn attach(replica: &LocalReplica) -> Attachment {
+        replica.attach(Waker::new(|| ()), Duration::from_secs(1))
+    }
+
+    #[test]
+    fn calls_fail_while_no_node_runs_and_when_it_stops() {
+        let replica = LocalReplica::new();
+        let before = replica.blocking_read(Bytes::new(), Position::default()).unwrap_err();
+        assert_eq!((before.kind(), before.executed()), (CallErrorKind::Unavailable, Executed::No));
+
+        for _start in 0..2 {
+            let attachment = attach(&replica);
+            let mut read = Box::pin(replica.read(Bytes::new(), Position::default()));
+            assert!(poll_on_thread(read.as_mut()).is_pending());
+            assert!(attachment.has_events());
+
+            drop(attachment);
+            assert_eq!(block_on(read), Err(before.clone()));
+        }
+    }
+
+    #[test]
+    fn a_dropped_future_leaves_nothing_behind_or_cancels_its_read() {
+        let replica = LocalReplica::new();
+        let _attachment = attach(&replica);
+
+        for is_with_core in [false, true] {
+            let mut read = Box::pin(replica.read(Bytes::new(), Position::default()));
+            assert!(poll_on_thread(read.as_mut()).is_pending());
+            if is_with_core {
+                replica.lock().inbox = Inbox::default();
+            }
+            drop(read);
+
+            let state = replica.lock();
+            assert!(state.calls.is_empty() && state.inbox.submitted.is_empty());
+            assert_eq!(state.inbox.cancelled.len(), usize::from(is_with_core));
+        }
+    }
+}

@@ -1,0 +1,233 @@
+//! The process of a node reads its own replica (protocol.md §5.13).
+
+use std::cell::Cell;
+use std::time::Duration;
+
+use bytes::Bytes;
+use hovercraft_core::applier::{LocalAnswer, LocalQuery, LocalReadError, Unavailable};
+use hovercraft_core::node::LOCAL_READS_MAX;
+use hovercraft_core::service::BoxError;
+use hovercraft_core::{Class, ClusterId, Context, Position, QueryContext, Reply, StateMachine};
+use lab::Scenario;
+use simulator::Registers;
+use simulator::registers::Request::{self, Add, Get, Set};
+use simulator::registers::decode_reply;
+
+use crate::common::{MS, SECOND};
+
+/// The write on which [`Faulty`] panics.
+const POISON: Request = Set(13, 13);
+
+#[test]
+fn a_node_that_is_cut_off_answers_stale_reads_and_waits_for_a_position() {
+    let mut s = Scenario::cluster(3).registers();
+    let [leader, lagging, _] = warm_up(&mut s);
+    s.network_mut().isolate(lagging, &[]);
+    assert_eq!(s.add(1, 1), 2);
+    let written = position(&s);
+
+    let before = (s.last(leader), s.host(lagging).packets().sent);
+    assert_eq!(read(&mut s, lagging), Ok(1));
+    assert_eq!((s.last(leader), s.host(lagging).packets().sent), before, "no entry and no datagram");
+
+    begin(&mut s, lagging, Get(1), written, 10 * MS);
+    s.run_for(9 * MS);
+    assert_eq!(results(&mut s, lagging), []);
+    s.run_for(2 * MS);
+    assert_eq!(results(&mut s, lagging), [Err(LocalReadError::PositionNotReached(written))]);
+
+    begin(&mut s, lagging, Get(1), written, 10 * SECOND);
+    s.run_for(SECOND);
+    assert_eq!(read(&mut s, lagging), Ok(1), "a waiting read holds up no other");
+    s.network_mut().heal();
+    s.converge();
+    assert_eq!(results(&mut s, lagging), [Ok(2)]);
+}
+
+#[test]
+fn a_foreign_position_a_write_and_an_oversized_request_fail_immediately() {
+    let mut s = Scenario::cluster(3).registers();
+    let [_, node, _] = warm_up(&mut s);
+    let foreign = Position::new(ClusterId(!position(&s).cluster().0), 1);
+    let limit = s.config().node.settings.request_max;
+
+    begin(&mut s, node, Get(1), foreign, SECOND);
+    begin(&mut s, node, Add(1, 1), Position::default(), SECOND);
+    s.node_mut(node).read_locally(LocalQuery::Request(vec![0; limit + 1].into()), Position::default(), SECOND);
+
+    let errors =
+        [LocalReadError::ForeignPosition(foreign), LocalReadError::NotARead, LocalReadError::TooLarge { limit }];
+    assert_eq!(results(&mut s, node), errors.map(Err));
+    assert_eq!(read(&mut s, node), Ok(1));
+}
+
+#[test]
+fn forged_positions_fill_only_their_share_of_the_queue() {
+    let mut s = Scenario::cluster(3).registers();
+    let [_, node, _] = warm_up(&mut s);
+    let forged = Position::new(position(&s).cluster(), u64::MAX);
+
+    for _ in 0..=LOCAL_READS_MAX / 2 {
+        begin(&mut s, node, Get(1), forged, MS);
+    }
+    assert_eq!(results(&mut s, node), [Err(LocalReadError::QueueFull)]);
+    assert_eq!(s.counters(node).local_reads_refused_full, 1);
+    assert_eq!(read(&mut s, node), Ok(1));
+
+    s.run_for(2 * MS);
+    assert_eq!(results(&mut s, node).len(), LOCAL_READS_MAX / 2);
+}
+
+#[test]
+fn reads_behind_a_slow_service_are_limited_and_time_out() {
+    let mut s = Scenario::cluster(3).registers();
+    let [_, slow, _] = warm_up(&mut s);
+    s.host_mut(slow).settings_mut().service_time = SECOND;
+    for _ in 0..2 {
+        s.client(0).begin(Add(1, 1));
+        s.run_for(10 * MS);
+    }
+
+    for _ in 0..=LOCAL_READS_MAX {
+        begin(&mut s, slow, Get(1), Position::default(), MS);
+    }
+    assert_eq!(results(&mut s, slow), [Err(LocalReadError::QueueFull)]);
+    s.run_for(2 * MS);
+    assert_eq!(results(&mut s, slow), vec![Err(LocalReadError::Timeout); LOCAL_READS_MAX]);
+
+    s.converge();
+    let executed = s.applier(slow).unwrap().counters().local_reads_executed;
+    assert_eq!(executed, 16, "the other reads never stood between two entries");
+    assert_eq!(read(&mut s, slow), Ok(3));
+}
+
+#[test]
+fn a_restarted_node_answers_only_after_it_has_caught_up() {
+    let mut s = Scenario::cluster(3).durable().registers();
+    let [_, node, _] = warm_up(&mut s);
+    assert!(s.node_mut(node).take_snapshot());
+    s.run_for(SECOND);
+    assert_eq!(s.add(1, 1), 2);
+    s.converge();
+    assert_eq!(read(&mut s, node), Ok(2));
+
+    s.node_mut(node).kill();
+    s.network_mut().isolate(node, &[]);
+    s.node_mut(node).start();
+    s.run_for(SECOND);
+    assert_eq!(read(&mut s, node), Err(LocalReadError::Unavailable(Unavailable::CatchingUp)));
+
+    s.network_mut().heal();
+    s.run_for(SECOND);
+    assert_eq!(read(&mut s, node), Ok(2));
+}
+
+#[test]
+fn a_halted_replica_answers_again_after_the_entry_is_skipped() {
+    let mut s = Scenario::cluster(3).with(|config| config.may_halt = true).of(Faulty::default);
+    let [_, node, _] = warm_up(&mut s);
+    let future = Position::new(position(&s).cluster(), u64::MAX);
+    begin(&mut s, node, Get(1), future, 10 * SECOND);
+
+    s.client(0).begin(POISON);
+    s.until("all replicas halt", |world| (1..=3).all(|id| world.applier(id).unwrap().halted().is_some()));
+    let index = s.applier(node).unwrap().halted().unwrap();
+    let halted = Err(LocalReadError::Unavailable(Unavailable::Halted(index)));
+    assert_eq!(results(&mut s, node), std::slice::from_ref(&halted), "the waiting read fails too");
+    assert_eq!(read(&mut s, node), halted);
+
+    s.repeat("the entry is skipped", |world| {
+        world.cluster_mut().command(|node, now| node.skip_entry(now, index, 0)).map(Some)
+    });
+    s.client(0).end(1);
+    s.converge();
+    assert_eq!(read(&mut s, node), Ok(1));
+}
+
+#[test]
+fn a_diverged_replica_answers_again_after_its_repair() {
+    let mut s = Scenario::cluster(3).of(Faulty::default);
+    let [_, bad, _] = warm_up(&mut s);
+    let chunks = s.lose("snapshot_chunk");
+    s.node_mut(bad).exempt_state();
+    s.service::<Faulty>(bad).error.set(100);
+    s.add(1, 1);
+    s.run_for(SECOND);
+    s.add(2, 1);
+    s.until("the replica knows that it has diverged", |world| world.node(bad).unwrap().diverged_at().is_some());
+    assert_eq!(read(&mut s, bad), Err(LocalReadError::Unavailable(Unavailable::Diverged)));
+
+    s.stop(&chunks);
+    s.until("the replica is repaired", |world| world.node(bad).unwrap().counters().states_repaired == 1);
+    s.run_for(SECOND);
+    assert_eq!(read(&mut s, bad), Ok(2));
+}
+
+/// Sets register 1 to 1 on all nodes, and lets them learn that they have caught up. Returns their
+/// ids, the leader first.
+fn warm_up(s: &mut Scenario) -> [u16; 3] {
+    let nodes = s.cast();
+    assert_eq!(s.add(1, 1), 1);
+    s.converge();
+    s.run_for(100 * MS);
+    nodes
+}
+
+fn position(s: &Scenario) -> Position {
+    s.clients().iter().next().unwrap().position()
+}
+
+fn begin(s: &mut Scenario, node: u16, request: Request, after: Position, timeout: Duration) {
+    s.node_mut(node).read_locally(LocalQuery::Request(request.encode()), after, timeout).unwrap();
+}
+
+fn results(s: &mut Scenario, node: u16) -> Vec<Result<u64, LocalReadError>> {
+    let value = |answer| match answer {
+        LocalAnswer::Reply(reply) => decode_reply(&reply).unwrap(),
+        LocalAnswer::Metrics(_) => panic!("no scenario asks for metrics"),
+    };
+    s.host_mut(node).take_local_replies().into_iter().map(|reply| reply.result.map(value)).collect()
+}
+
+/// Reads register 1 without a position, which must end before any time passes.
+#[track_caller]
+fn read(s: &mut Scenario, node: u16) -> Result<u64, LocalReadError> {
+    begin(s, node, Get(1), Position::default(), SECOND);
+    let [result] = results(s, node).try_into().unwrap();
+    result
+}
+
+/// Registers that panic on [`POISON`], and whose next write also adds `error` to register 1.
+#[derive(Default)]
+struct Faulty {
+    registers: Registers,
+    error: Cell<u64>,
+}
+
+impl StateMachine for Faulty {
+    fn classify(request: &[u8]) -> Class {
+        Registers::classify(request)
+    }
+
+    fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
+        assert_ne!(Request::decode(request), Some(POISON), "requested by the test");
+        self.registers.apply(request, context, reply);
+        self.registers.apply(&Add(1, self.error.take()).encode(), context, &mut Reply::new(8));
+    }
+
+    fn query(&self, request: &Bytes, context: &QueryContext, reply: &mut Reply) {
+        self.registers.query(request, context, reply);
+    }
+
+    fn state_hash(&self) -> Option<u64> {
+        self.registers.state_hash()
+    }
+
+    fn snapshot(&self) -> Vec<u8> {
+        self.registers.snapshot()
+    }
+
+    fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
+        self.registers.restore(snapshot)
+    }
+}
