@@ -8,6 +8,7 @@ mod feeds;
 mod forwarders;
 mod harness;
 mod ledger;
+mod local_reads;
 mod requests;
 mod restarts;
 mod start_errors;
