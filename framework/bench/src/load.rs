@@ -46,7 +46,7 @@ pub struct LoadArgs {
     #[arg(long, value_name = "SECONDS", value_parser = super::parse_seconds, default_value = "5", help_heading = "Load")]
     pub duration: Duration,
     /// Timeout of an operation without a reply, in seconds.
-    #[arg(long, value_name = "SECONDS", value_parser = super::parse_seconds, default_value = "2", help_heading = "Load")]
+    #[arg(long, alias = "give-up", value_name = "SECONDS", value_parser = super::parse_seconds, default_value = "2", help_heading = "Load")]
     pub timeout: Duration,
     /// Seed for arrivals, keys and everything else that is random.
     #[arg(long, value_name = "N", default_value_t = 1, help_heading = "Load")]

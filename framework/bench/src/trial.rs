@@ -102,7 +102,7 @@ impl Bench<'_> {
         }
         if total.answered < total.offered {
             return Err(Failure::new(format!("{} records could not be written", total.offered - total.answered))
-                .todo("Check the cluster with `hovercraft status`, or set a longer timeout, such as --give-up 10."));
+                .todo("Check the cluster with `hovercraft status`, or set a longer timeout, such as --timeout 10."));
         }
         Ok(())
     }

@@ -197,9 +197,13 @@ impl Nodes {
     #[track_caller]
     pub fn write_bulk(&self, times: usize) {
         let load = "bench run --workload kv --reads 0 --records 100 --value-size 60000 --rate 10 --duration 0.1 \
-                    --warm-up 0 --attempts 1 --give-up 600 --config";
+                    --warm-up 0 --attempts 1 --timeout 600 --config";
         let path = self.path();
-        (0..times).for_each(|_| _ = run(load.split_whitespace().chain(path.to_str())));
+        for _ in 0..times {
+            // A busy machine may fail the measurement, which still writes the records.
+            let finished = run(load.split_whitespace().chain(path.to_str()));
+            assert_ne!(finished.code, Some(2), "invalid arguments: {}", finished.stderr);
+        }
     }
 
     /// Counter of a node; 0 if the node does not answer.

@@ -92,7 +92,7 @@ impl Cluster {
     fn write_rows(&self, rows: usize) {
         let load = format!(
             "bench run --workload kv --reads 0 --records {rows} --value-size 60000 --rate 10 --duration 0.1 --warm-up 0 \
-             --attempts 1 --give-up 600 --config"
+             --attempts 1 --timeout 600 --config"
         );
         let finished = run(load.split_whitespace().chain(self.nodes.path().to_str()));
         assert!(!finished.stderr.contains("error"), "{finished:?}");
