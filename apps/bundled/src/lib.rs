@@ -14,6 +14,7 @@ pub mod synthetic;
 pub mod workloads;
 
 use bytes::Bytes;
+use hovercraft::internal::AppExt;
 use hovercraft::{App, Program};
 use hovercraft_commands::any_app::CounterRequests;
 use hovercraft_kv::{Kv, Request, Response};

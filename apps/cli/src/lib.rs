@@ -14,6 +14,8 @@ use std::process::ExitCode;
 
 use hovercraft::Program;
 use hovercraft::command::Failure;
+use hovercraft::internal::ProgramExt;
+use hovercraft_commands::{Command, Section};
 
 const ABOUT: &str = "\
 Replicated, linearizable, fault-tolerant services over UDP
@@ -37,7 +39,7 @@ pub fn program(name: &str) -> Program {
         .example("kv get greeting", "")
         .example("status", "")
         .command("kv", kv::run)
-        .development_command("new", new::run)
+        .defined_command(Command::new("new", new::run).in_section(Section::Develop))
         .command("lock", lock::run);
     with_redis(program)
 }

@@ -15,11 +15,10 @@ use hovercraft_kv::checked::Load;
 fn main() -> ExitCode {
     let mut kv = AnyApp::new("kv", |_| Ok(Kv::default()));
     kv.checked = Some(Box::new(|in_flight| Box::new(Load::new(in_flight))));
-    // Options alone are those of `demo`. The demo itself starts this program with other commands,
-    // such as `node`.
+    // Options alone are those of `demo`.
     let mut arguments: Vec<_> = std::env::args_os().collect();
     if arguments.get(1).is_none_or(|first| first.as_encoded_bytes().starts_with(b"-")) {
         arguments.insert(1, "demo".into());
     }
-    hovercraft_commands::run("hovercraft".to_owned(), Catalog { apps: vec![kv], ..Catalog::default() }, arguments)
+    hovercraft_commands::run("hovercraft", Catalog { apps: vec![kv], ..Catalog::default() }, arguments)
 }

@@ -33,7 +33,7 @@ use hovercraft_measure::machine::Machine;
 use serde_json::{Value, json};
 
 use self::chart::ChartError;
-use self::workload::{WorkloadOptions, Workloads, workloads};
+use self::workload::{WorkloadOptions, workloads};
 
 /// Measure latency, throughput and the cost per operation.
 ///
@@ -75,20 +75,13 @@ impl Subcommands for Standard {
     }
 }
 
-/// Returns the command `bench` for these workloads.
-///
-/// # Panics
-/// If it is called a second time in this process.
-pub fn command(all: Workloads) -> hovercraft_commands::Command {
-    command_with::<Standard>(all)
+/// Returns the `bench` command, which uses the [installed](workload::Workloads::install) workloads.
+pub fn command() -> hovercraft_commands::Command {
+    command_with::<Standard>()
 }
 
 /// Returns the command `bench` with the subcommands `S` in place of the standard ones.
-///
-/// # Panics
-/// If this process has created the command before.
-pub fn command_with<S: Subcommands>(all: Workloads) -> hovercraft_commands::Command {
-    all.install();
+pub fn command_with<S: Subcommands>() -> hovercraft_commands::Command {
     // Without a workload, `bench` explains that if it is used, but is not advertised.
     hovercraft_commands::Command::new("bench", |args: Args<S>| args.command.run())
         .adapted(|bench| bench.hide(workloads().iter().next().is_none()).mut_subcommands(hide_unread))

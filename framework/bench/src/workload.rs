@@ -1,6 +1,6 @@
 //! Workloads of `bench`: [`Workload`].
 
-use std::sync::OnceLock;
+use std::sync::{LazyLock, OnceLock};
 
 use clap::builder::{PossibleValue, PossibleValuesParser};
 use hovercraft_commands::any_app::AnyApp;
@@ -147,13 +147,17 @@ static WORKLOADS: OnceLock<Workloads> = OnceLock::new();
 
 /// Returns the workloads of this process.
 pub fn workloads() -> &'static Workloads {
-    // Unit tests run without a program.
-    WORKLOADS.get_or_init(Workloads::default)
+    // A host's parser defines the commands before the program starts, and unit tests have none.
+    static EMPTY: LazyLock<Workloads> = LazyLock::new(Workloads::default);
+    WORKLOADS.get().unwrap_or_else(|| &EMPTY)
 }
 
 impl Workloads {
     /// Makes these the workloads of this process.
-    pub(crate) fn install(self) {
+    ///
+    /// # Panics
+    /// If it is called a second time in this process.
+    pub fn install(self) {
         assert!(WORKLOADS.set(self).is_ok(), "a process runs one program");
     }
 

@@ -1,6 +1,6 @@
 //! The services and additional commands of the program of this process: [`Catalog`].
 
-use std::sync::OnceLock;
+use std::sync::{LazyLock, OnceLock};
 
 use clap::builder::{PossibleValue, PossibleValuesParser};
 
@@ -29,8 +29,9 @@ pub(crate) static CATALOG: OnceLock<Catalog> = OnceLock::new();
 
 /// Returns the services and additional commands that the running program offers.
 pub fn catalog() -> &'static Catalog {
-    // Unit tests run without a program.
-    CATALOG.get_or_init(Catalog::default)
+    // A host's parser defines the commands before the program starts, and unit tests have none.
+    static EMPTY: LazyLock<Catalog> = LazyLock::new(Catalog::default);
+    CATALOG.get().unwrap_or_else(|| &EMPTY)
 }
 
 impl Catalog {

@@ -31,6 +31,7 @@ pub struct Command {
     add_arguments: fn(clap::Command) -> clap::Command,
     adapt: fn(clap::Command) -> clap::Command,
     run: Run,
+    is_left_out: bool,
 }
 
 impl Command {
@@ -43,6 +44,7 @@ impl Command {
             add_arguments: A::augment_args,
             adapt: |command| command,
             run: Box::new(run),
+            is_left_out: false,
         }
     }
 
@@ -71,10 +73,22 @@ impl Command {
             let about = format!("Needs the feature `{}` of the crate `hovercraft`", command.get_name());
             command.about(about).arg(all).disable_help_flag(true).hide(true)
         };
-        Self { name, section: Section::Try, add_arguments: accept_all, adapt: |command| command, run: Box::new(fail) }
+        Self {
+            name,
+            section: Section::Try,
+            add_arguments: accept_all,
+            adapt: |command| command,
+            run: Box::new(fail),
+            is_left_out: true,
+        }
     }
 
-    pub(crate) const fn name(&self) -> &'static str {
+    pub(crate) const fn is_left_out(&self) -> bool {
+        self.is_left_out
+    }
+
+    /// Returns the name that selects this command.
+    pub const fn name(&self) -> &'static str {
         self.name
     }
 

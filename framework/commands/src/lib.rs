@@ -50,6 +50,6 @@ pub mod versions;
 
 pub use self::any_app::AnyApp;
 pub use self::catalog::Catalog;
-pub use self::command_line::run;
+pub use self::command_line::{nested, run, run_nested};
 pub use self::definition::{Command, Section};
 pub use self::runnable::Runnable;

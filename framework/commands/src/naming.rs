@@ -33,22 +33,29 @@ const COMMANDS: [&str; 21] = [
     "top",
 ];
 
-static PROGRAM_NAME: OnceLock<String> = OnceLock::new();
+static NAMES: OnceLock<Names> = OnceLock::new();
 
-/// Sets the name of this program. Only the first call counts.
-pub(crate) fn set_program_name(name: String) {
-    _ = PROGRAM_NAME.set(name);
+struct Names {
+    path: String,
+    short: String,
 }
 
-/// What a user types to run this program: the name of its executable file, or several words such as
-/// `cargo lab`.
+/// Sets the `name` of this program, and the `path` that a user types before a command. They differ
+/// if the commands are nested in a host's parser. Only the first call counts.
+pub(crate) fn set_program_name(name: &str, path: &str) {
+    let short = name.rsplit(' ').next().unwrap_or_default();
+    _ = NAMES.set(Names { path: path.to_owned(), short: short.to_owned() });
+}
+
+/// What a user types before the name of a command: the name of the executable file, or several
+/// words such as `cargo lab` or `shop admin`.
 pub fn program_name() -> &'static str {
-    PROGRAM_NAME.get().map_or("hovercraft", String::as_str)
+    NAMES.get().map_or("hovercraft", |names| &names.path)
 }
 
-/// The last word of the [`program_name`], for the names of files and processes.
+/// The name of this program in one word, for the names of files and processes.
 pub(crate) fn short_name() -> &'static str {
-    program_name().rsplit(' ').next().unwrap_or_default()
+    NAMES.get().map_or("hovercraft", |names| &names.short)
 }
 
 /// Replaces `hovercraft` by this program's name in the commands that `text` quotes.
@@ -65,17 +72,20 @@ fn rename<'a>(text: &'a str, name: &str) -> Cow<'a, str> {
     let mut renamed = parts.next().unwrap_or_default().to_owned();
     for part in parts {
         let word = part.split(|c: char| !c.is_ascii_lowercase()).next().unwrap_or_default();
-        renamed += if word == "up" || COMMANDS.contains(&word) { name } else { "hovercraft" };
+        let is_command = word == "up" || COMMANDS.contains(&word);
+        // A text may be renamed twice, and a name such as `shop hovercraft` must survive that.
+        let is_renamed = name.strip_suffix("hovercraft").is_some_and(|start| renamed.ends_with(start));
+        renamed += if is_command && !is_renamed { name } else { "hovercraft" };
         renamed.push(' ');
         renamed += part;
     }
     renamed.into()
 }
 
-/// Puts the name of this program into the help of a command and of all its subcommands.
-pub(crate) fn own_help(mut command: clap::Command) -> clap::Command {
-    let own = |text: Option<&clap::builder::StyledStr>| text.map(|text| own(&text.to_string()).into_owned());
-    if program_name() == "hovercraft" {
+/// Puts `name` into the commands that the help of `command` and of all its subcommands quotes.
+pub(crate) fn rename_in_help(mut command: clap::Command, name: &str) -> clap::Command {
+    let own = |text: Option<&clap::builder::StyledStr>| text.map(|text| rename(&text.to_string(), name).into_owned());
+    if name == "hovercraft" {
         return command;
     }
     if let Some(about) = own(command.get_about()) {
@@ -96,7 +106,7 @@ pub(crate) fn own_help(mut command: clap::Command) -> clap::Command {
         }
         arg
     });
-    command.mut_subcommands(own_help)
+    command.mut_subcommands(|subcommand| rename_in_help(subcommand, name))
 }
 
 #[cfg(test)]
@@ -114,5 +124,12 @@ mod tests {
             assert_eq!(rename(text, "book"), text);
         }
         assert_eq!(rename("`hovercraft up`", "hovercraft"), "`hovercraft up`");
+    }
+
+    #[test]
+    fn renaming_twice_changes_nothing() {
+        let once = rename("run `hovercraft up`", "shop hovercraft");
+        assert_eq!(once, "run `shop hovercraft up`");
+        assert_eq!(rename(&once, "shop hovercraft"), once);
     }
 }

@@ -7,6 +7,7 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
 use std::process::{Child, ChildStderr, ChildStdin, ChildStdout, Command, ExitStatus, Stdio};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::time::Duration;
 use std::{fmt, io};
@@ -229,10 +230,41 @@ impl Drop for Process {
     }
 }
 
-/// Returns a command that runs this very program.
+/// Argument after which a [relaunched](relaunch_through_host) process finds its command.
+const RELAUNCH: &str = "--hovercraft-run";
+
+static RELAUNCHES_THROUGH_HOST: AtomicBool = AtomicBool::new(false);
+
+/// Declares that the arguments of this process go to a host's parser, and not directly to ours.
+///
+/// That parser may require options, have a `node` command of its own, or choose the service from
+/// its options. So [`this_program`] repeats all arguments of this process, which are known to lead
+/// here, and appends the child's command after `--`.
+pub(crate) fn relaunch_through_host() {
+    RELAUNCHES_THROUGH_HOST.store(true, Ordering::Relaxed);
+}
+
+/// Returns the command that the parent has appended, if it has
+/// [relaunched](relaunch_through_host) this program.
+pub(crate) fn relaunched_command() -> Option<Vec<OsString>> {
+    // Without a parent, the marker is just a value that a user has passed.
+    std::env::var_os(PARENT)?;
+    let mut arguments = std::env::args_os();
+    arguments.find(|argument| argument == RELAUNCH)?;
+    Some(arguments.collect())
+}
+
+/// Returns a command that runs this very program. The caller adds one of our commands, such as
+/// `node`, and its arguments.
 pub(crate) fn this_program() -> Command {
     let mut command = child::this_program();
-    command.arg0(short_name()).env(PARENT, std::process::id().to_string());
+    command.env(PARENT, std::process::id().to_string());
+    if RELAUNCHES_THROUGH_HOST.load(Ordering::Relaxed) {
+        let mut arguments = std::env::args_os();
+        command.arg0(arguments.next().unwrap_or_default()).args(arguments).args(["--", RELAUNCH]);
+    } else {
+        command.arg0(short_name());
+    }
     command
 }
 

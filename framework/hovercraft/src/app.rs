@@ -1,5 +1,6 @@
 //! A service that a program runs, and what its commands need to know about it: [`App`].
 
+use std::ffi::OsString;
 use std::fmt;
 use std::marker::PhantomData;
 use std::process::ExitCode;
@@ -8,9 +9,7 @@ use std::sync::Arc;
 use history::subject::Subject;
 #[cfg(feature = "bench")]
 use hovercraft_bench::workload::{Drawn, Workload};
-use hovercraft_commands::any_app::{CounterRequests, FrontEnd, JsonForm};
-use hovercraft_commands::checked::CheckedLoad;
-use hovercraft_commands::health::Finding;
+use hovercraft_commands::any_app::FrontEnd;
 use hovercraft_commands::versions::Candidate;
 use hovercraft_commands::{AnyApp, Runnable};
 use hovercraft_config::ClusterConfig;
@@ -21,6 +20,7 @@ use rand::rngs::SmallRng;
 use simulator::Simulation;
 
 use crate::contents::Contents;
+use crate::subcommand::Command;
 
 /// A service that a program runs.
 ///
@@ -104,20 +104,11 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
         self
     }
 
-    /// Sets a function that checks what the service needs of a machine. `doctor` shows its findings
-    /// on the machines of the nodes.
-    #[doc(hidden)]
-    pub fn examine(mut self, examine: fn() -> Vec<Finding>) -> Self {
-        self.app.examine = examine;
-        self
-    }
-
     /// Makes `up`, the command that starts a local cluster, also start a front end: a proxy to
     /// which clients connect over TCP. To do so, `up` runs this program's
     /// [command](crate::Program::command) named `command`, with the options `--config FILE --listen
     /// ADDRESS`. The function `client` takes the proxy's TCP port, and returns the client command
     /// line that `up` suggests to the user.
-    #[doc(hidden)]
     pub fn front_end(mut self, command: &'static str, client: fn(u16) -> String) -> Self {
         self.app.front_end = Some(FrontEnd { command, client });
         self
@@ -127,31 +118,6 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
     #[cfg(feature = "bench")]
     pub fn workload(mut self, workload: impl Workload + 'static) -> Self {
         self.workloads.push(Box::new(workload));
-        self
-    }
-
-    /// Sets the workload that the `demo` command generates. The workload includes its own
-    /// correctness check. `new` creates it, given the total number of operations that the clients
-    /// keep in flight.
-    #[doc(hidden)]
-    pub fn checked<L: CheckedLoad + 'static>(mut self, new: impl Fn(usize) -> L + Send + Sync + 'static) -> Self {
-        self.app.set_checked(Box::new(move |in_flight| Box::new(new(in_flight))));
-        self
-    }
-
-    /// Sets the JSON representation `F` of a service that exchanges raw bytes. The commands `http`
-    /// and `call` use it.
-    #[doc(hidden)]
-    pub fn json<F: JsonForm>(mut self) -> Self {
-        self.app.set_json::<F>();
-        self
-    }
-
-    /// Tells the command `bench failover` how to increment and read a counter in this service. The
-    /// function `counter` takes a counter's name, and returns the requests for that counter.
-    #[doc(hidden)]
-    pub fn counter(mut self, counter: fn(&str) -> CounterRequests) -> Self {
-        self.app.counter = Some(counter);
         self
     }
 
@@ -179,7 +145,36 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
 
     /// Runs a command-line program with only this service, under the service's name. Returns the
     /// exit code.
-    pub fn run(mut self) -> ExitCode {
+    ///
+    /// # Panics
+    /// If a program has already run in this process.
+    pub fn run(self) -> ExitCode {
+        self.run_from(std::env::args_os())
+    }
+
+    /// Like [`run`](Self::run), with the given arguments. See
+    /// [`Program::run_from`](crate::Program::run_from).
+    ///
+    /// # Panics
+    /// If a program has already run in this process.
+    pub fn run_from(self, arguments: impl IntoIterator<Item = impl Into<OsString>>) -> ExitCode {
+        let name = self.app.name.clone();
+        self.into_contents().run_from(&name, arguments.into_iter().map(Into::into).collect())
+    }
+
+    /// Runs a [`Command`] from your own parser with this service, and returns its exit code. See
+    /// [`Program::run_command`](crate::Program::run_command).
+    ///
+    /// # Panics
+    /// If a program has already run in this process.
+    pub fn run_command(self, command: Command) -> ExitCode {
+        let name = self.app.name.clone();
+        self.into_contents().run_nested(&name, &command.into_invocation())
+    }
+
+    /// Returns the contents of a program with only this service, with default requests and a
+    /// default simulation.
+    fn into_contents(mut self) -> Contents {
         // Some types have no random values. Then the commands that need requests say so.
         if self.app.requests.is_none() && S::draw(&mut SmallRng::seed_from_u64(0)).is_ok() {
             self = self.requests(|rng, _| S::draw(rng).unwrap_or_else(|why| panic!("no random request: {why}")));
@@ -194,10 +189,9 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
             }));
         }
 
-        let name = self.app.name.clone();
-        let mut contents = Contents::new();
+        let mut contents = Contents::default();
         self.add_to(&mut contents);
-        contents.run(name)
+        contents
     }
 
     /// Erases the type of the service, and adds it to a program.
@@ -219,5 +213,11 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
 impl<S, K> fmt::Debug for App<S, K> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("App").field("name", &self.app.name).finish_non_exhaustive()
+    }
+}
+
+impl<S, K> App<S, K> {
+    pub(crate) const fn erased_mut(&mut self) -> &mut AnyApp {
+        &mut self.app
     }
 }

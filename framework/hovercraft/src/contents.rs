@@ -1,52 +1,65 @@
 //! What a program offers, with the types of its services erased.
 
+use std::ffi::OsString;
 use std::process::ExitCode;
 
 #[cfg(feature = "bench")]
 use hovercraft_bench::workload::Workloads;
+use hovercraft_commands::nested::Invocation;
 use hovercraft_commands::{Catalog, Command};
 #[cfg(feature = "sim")]
 use hovercraft_sim::Simulations;
 
 /// The services and commands of a program, with one field for each crate that implements commands.
+#[derive(Default)]
 pub(crate) struct Contents {
     pub(crate) catalog: Catalog,
     #[cfg(feature = "bench")]
     pub(crate) workloads: Workloads,
-    #[cfg(feature = "bench")]
-    pub(crate) bench_command: fn(Workloads) -> Command,
     #[cfg(feature = "sim")]
     pub(crate) simulations: Simulations,
 }
 
 impl Contents {
-    pub(crate) fn new() -> Self {
-        Self {
-            catalog: Catalog::default(),
-            #[cfg(feature = "bench")]
-            workloads: Workloads::default(),
-            #[cfg(feature = "bench")]
-            bench_command: hovercraft_bench::command,
-            #[cfg(feature = "sim")]
-            simulations: Simulations::default(),
-        }
+    /// Runs the command that `arguments` name. `name` is the name of the program.
+    pub(crate) fn run_from(self, name: &str, arguments: Vec<OsString>) -> ExitCode {
+        hovercraft_commands::run(name, self.install(), arguments)
     }
 
-    /// Adds the commands of the enabled features, and runs the one that the arguments of this
-    /// process name. `name` is the name of the program.
-    pub(crate) fn run(mut self, name: String) -> ExitCode {
-        hovercraft_engines::install();
-        let optional: Vec<Command> = vec![
-            #[cfg(feature = "http")]
-            hovercraft_http::command(),
-            #[cfg(feature = "top")]
-            hovercraft_top::command(),
-            #[cfg(feature = "sim")]
-            hovercraft_sim::command(self.simulations),
-            #[cfg(feature = "bench")]
-            (self.bench_command)(self.workloads),
-        ];
-        self.catalog.commands.extend(optional);
-        hovercraft_commands::run(name, self.catalog, std::env::args_os().collect())
+    /// Runs a command that a host's parser has recognized.
+    pub(crate) fn run_nested(self, name: &str, invocation: &Invocation) -> ExitCode {
+        hovercraft_commands::run_nested(name, self.install(), invocation)
     }
+
+    /// Makes these the contents of this process, and returns the catalog with all commands.
+    fn install(self) -> Catalog {
+        hovercraft_engines::install();
+        #[cfg(feature = "bench")]
+        self.workloads.install();
+        #[cfg(feature = "sim")]
+        self.simulations.install();
+
+        let mut catalog = self.catalog;
+        for command in optional_commands() {
+            // The program's own command replaces the standard one.
+            if catalog.commands.iter().all(|own| own.name() != command.name()) {
+                catalog.commands.push(command);
+            }
+        }
+        catalog
+    }
+}
+
+/// Returns the commands of the enabled features.
+pub(crate) fn optional_commands() -> Vec<Command> {
+    vec![
+        #[cfg(feature = "http")]
+        hovercraft_http::command(),
+        #[cfg(feature = "top")]
+        hovercraft_top::command(),
+        #[cfg(feature = "sim")]
+        hovercraft_sim::command(),
+        #[cfg(feature = "bench")]
+        hovercraft_bench::command(),
+    ]
 }

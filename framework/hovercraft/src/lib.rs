@@ -76,7 +76,7 @@
 //! # Features
 //! | feature | brings |
 //! |---|---|
-//! | `program` | `main`, `App` and `Program`: a command line with `node`, `up`, `demo`, `call`, `status`, `cluster`, `key`, `doctor` and `record`; and `check_versions` |
+//! | `program` | `main`, `App`, `Program` and `Command`: a command line with `node`, `up`, `demo`, `call`, `status`, `cluster`, `key`, `doctor` and `record`; and `check_versions` |
 //! | `sim` (default) | the command `sim`, and `simulator` |
 //! | `bench` (default) | the command `bench` |
 //! | `http` (default) | the command `http` |
@@ -97,6 +97,9 @@ pub mod config;
 #[cfg(feature = "program")]
 mod contents;
 pub mod datapath;
+#[cfg(feature = "program")]
+#[doc(hidden)]
+pub mod internal;
 pub mod node;
 #[cfg(feature = "program")]
 mod program;
@@ -104,16 +107,21 @@ pub mod service;
 #[cfg(feature = "simulator")]
 pub mod simulator;
 #[cfg(feature = "program")]
+mod subcommand;
+#[cfg(feature = "program")]
 mod versions;
 #[cfg(feature = "bench")]
 pub mod workload;
 
+/// The version of clap with which [`Command`] and [`Program::command`] work.
+#[cfg(feature = "program")]
+pub use clap;
 /// The crate whose random numbers [`App::requests`] uses.
 #[cfg(feature = "program")]
 pub use rand;
 
 #[cfg(feature = "program")]
-pub use self::{app::App, program::Program, program::main, versions::check_versions};
+pub use self::{app::App, program::Program, program::main, subcommand::Command, versions::check_versions};
 #[cfg(feature = "tokio")]
 #[doc(inline)]
 pub use client::AsyncClient;

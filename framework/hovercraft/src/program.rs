@@ -1,15 +1,15 @@
 //! The program of this process: its name, its services and its own commands.
 
+use std::ffi::OsString;
 use std::fmt;
 use std::process::ExitCode;
 
-#[cfg(feature = "bench")]
-use hovercraft_bench::workload::Workloads;
 use hovercraft_commands::command::Failure;
-use hovercraft_commands::{Command, Runnable, Section};
+use hovercraft_commands::{Catalog, Runnable};
 
 use crate::app::App;
 use crate::contents::Contents;
+use crate::subcommand::Command;
 
 /// Runs a program for one service: the `main` function of most programs.
 ///
@@ -57,7 +57,7 @@ impl fmt::Debug for Program {
 impl Program {
     /// Creates a program without a service. `name` is the name of its executable file.
     pub fn new(name: impl Into<String>) -> Self {
-        Self { name: name.into(), contents: Contents::new() }
+        Self { name: name.into(), contents: Contents::default() }
     }
 
     /// Sets the description at the top of the help. Its first line should be a sentence of its own.
@@ -91,19 +91,7 @@ impl Program {
         name: &'static str,
         run: fn(A) -> Result<ExitCode, Failure>,
     ) -> Self {
-        self.contents.catalog.commands.push(Command::new(name, run));
-        self
-    }
-
-    /// Like [`command`](Self::command), for a command that helps to develop a service. The help lists it
-    /// with `sim` and `bench`.
-    #[doc(hidden)]
-    pub fn development_command<A: clap::Args + 'static>(
-        mut self,
-        name: &'static str,
-        run: fn(A) -> Result<ExitCode, Failure>,
-    ) -> Self {
-        self.contents.catalog.commands.push(Command::new(name, run).in_section(Section::Develop));
+        self.contents.catalog.commands.push(hovercraft_commands::Command::new(name, run));
         self
     }
 
@@ -111,15 +99,6 @@ impl Program {
     #[cfg(feature = "bench")]
     pub fn workload(mut self, name: impl Into<String>) -> Self {
         self.contents.workloads.default = Some(name.into());
-        self
-    }
-
-    /// Replaces the function that creates the command `bench`. The project's `lab` binary uses this
-    /// to offer additional benchmarks.
-    #[cfg(feature = "bench")]
-    #[doc(hidden)]
-    pub fn bench_command(mut self, command: fn(Workloads) -> Command) -> Self {
-        self.contents.bench_command = command;
         self
     }
 
@@ -133,8 +112,52 @@ impl Program {
     /// Runs the command that the arguments of this process name, and returns its exit code.
     ///
     /// # Panics
-    /// If a program already runs in this process.
+    /// If a program has already run in this process.
     pub fn run(self) -> ExitCode {
-        self.contents.run(self.name)
+        self.run_from(std::env::args_os())
+    }
+
+    /// Like [`run`](Self::run), with the given arguments. The first is the path of the executable
+    /// file, as in [`std::env::args_os`].
+    ///
+    /// `up`, `demo` and `bench` start this executable again, with the arguments of this process and
+    /// further ones after `--`. Such a process must reach this call too.
+    ///
+    /// ```no_run
+    /// # use hovercraft::{App, Program};
+    /// # use simulator::Registers;
+    /// # fn main() -> std::process::ExitCode {
+    /// let program = Program::new("store").app(App::new("registers", Registers::default));
+    /// program.run_from(["store", "up", "--nodes", "5"])
+    /// # }
+    /// ```
+    ///
+    /// # Panics
+    /// If a program has already run in this process.
+    pub fn run_from(self, arguments: impl IntoIterator<Item = impl Into<OsString>>) -> ExitCode {
+        self.contents.run_from(&self.name, arguments.into_iter().map(Into::into).collect())
+    }
+
+    /// Runs a [`Command`] from your own parser, and returns its exit code. It prints its own output
+    /// and errors, including those about invalid arguments.
+    ///
+    /// The call blocks until the command has finished, also inside `#[tokio::main]`. Return from
+    /// `main` afterwards, because the command's signal handlers stay installed. If you have
+    /// installed a `tracing` subscriber, it gets the command's logs.
+    ///
+    /// `up`, `demo` and `bench` start this executable again with the same arguments, once for each
+    /// node. So whatever `main` does before this call also happens in each node's process.
+    ///
+    /// Your parser does not know the commands of [`command`](Self::command), so they serve only as
+    /// [front ends](App::front_end) here.
+    ///
+    /// # Panics
+    /// If a program has already run in this process.
+    pub fn run_command(self, command: Command) -> ExitCode {
+        self.contents.run_nested(&self.name, &command.into_invocation())
+    }
+
+    pub(crate) const fn catalog_mut(&mut self) -> &mut Catalog {
+        &mut self.contents.catalog
     }
 }

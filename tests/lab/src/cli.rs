@@ -3,6 +3,7 @@
 use std::process::ExitCode;
 
 use hovercraft::App;
+use hovercraft::internal::ProgramExt;
 
 use crate::bench::aging::Jobs;
 use crate::{bench, swarm};
@@ -23,7 +24,7 @@ pub fn main() -> ExitCode {
         .example("sim swarm --minutes 5", "look for bugs in the protocol")
         .example("bench floor", "measure the machine without any protocol")
         .simulation(swarm::registers())
-        .bench_command(bench::command)
+        .defined_command(bench::command())
         .app(App::new("jobs", Jobs::default).about("A job queue, for `bench aging`"))
         .run()
 }

@@ -367,8 +367,12 @@ impl Up {
         Self::spawn(command, temporary.join(format!("hovercraft-{uid}")))
     }
 
+    /// Starts a cluster with `command`, an `up --json` that keeps its files in `directory`.
+    ///
+    /// # Panics
+    /// If the cluster does not become ready.
     #[track_caller]
-    fn spawn(mut command: Command, directory: PathBuf) -> Self {
+    pub fn spawn(mut command: Command, directory: PathBuf) -> Self {
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = Process::spawn(&mut command).expect("the program can be started");
         let (sender, lines) = mpsc::channel();

@@ -20,6 +20,7 @@ mod locks;
 mod members;
 mod metrics;
 mod mutated_files;
+mod nested_commands;
 mod networks;
 mod new_project;
 mod operator_tools;

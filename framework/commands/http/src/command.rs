@@ -97,7 +97,17 @@ impl Args {
 
 /// Returns the command `http`.
 pub fn command() -> Command {
-    Command::new("http", |args| run(&args))
+    Command::new("http", |args| run_on_new_thread(&args))
+}
+
+/// The caller may be inside a tokio runtime, as under `#[tokio::main]`. Tokio panics if such a
+/// thread blocks on another runtime, or drops one.
+fn run_on_new_thread(args: &Args) -> Result<ExitCode, Failure> {
+    std::thread::scope(|scope| {
+        let thread = std::thread::Builder::new().name("http".to_owned()).spawn_scoped(scope, || run(args));
+        let thread = thread.map_err(|error| Failure::new(format!("cannot start a thread: {error}")))?;
+        thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+    })
 }
 
 fn run(args: &Args) -> Result<ExitCode, Failure> {

@@ -74,12 +74,8 @@ enum Command {
     Mutants(mutants::Mutants),
 }
 
-/// Returns the command `sim` for these simulations.
-///
-/// # Panics
-/// If it is called a second time in this process.
-pub fn command(simulations: Simulations) -> hovercraft_commands::Command {
-    simulations.install();
+/// Returns the `sim` command, which runs the [installed](Simulations::install) simulations.
+pub fn command() -> hovercraft_commands::Command {
     hovercraft_commands::Command::new("sim", |args| run(&args))
 }
 

@@ -25,7 +25,10 @@ static SIMULATIONS: OnceLock<Simulations> = OnceLock::new();
 impl Simulations {
     /// Registers these simulations globally, as the ones that the `sim` command of this process can
     /// run.
-    pub(crate) fn install(self) {
+    ///
+    /// # Panics
+    /// If it is called a second time in this process.
+    pub fn install(self) {
         assert!(SIMULATIONS.set(self).is_ok(), "a process runs one program");
     }
 }

@@ -1,6 +1,7 @@
 //! The list of all commands: parses the arguments of this process, and runs the one that they name.
 
 mod help;
+pub mod nested;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -9,6 +10,7 @@ use std::sync::OnceLock;
 use clap::ArgMatches;
 use hovercraft_core::Format;
 
+use self::nested::Invocation;
 use crate::basic::{call, cluster, demo, doctor, key, manual, node, record, roles, status, up};
 use crate::catalog::{CATALOG, Catalog, catalog};
 use crate::definition::{Command, Section};
@@ -80,11 +82,33 @@ fn all_commands(mut additional: Vec<Command>) -> Vec<Command> {
 ///
 /// # Panics
 /// If a program already runs in this process.
-pub fn run(name: String, mut catalog: Catalog, arguments: Vec<OsString>) -> ExitCode {
+pub fn run(name: &str, catalog: Catalog, arguments: Vec<OsString>) -> ExitCode {
+    naming::set_program_name(name, name);
+    if !std::env::args_os().eq(arguments.iter().cloned()) {
+        processes::relaunch_through_host();
+    }
+    execute(catalog, arguments)
+}
+
+/// Like [`run`], for a command that a host's parser has recognized.
+///
+/// # Panics
+/// If a program already runs in this process.
+pub fn run_nested(name: &str, catalog: Catalog, invocation: &Invocation) -> ExitCode {
+    naming::set_program_name(name, invocation.path());
+    processes::relaunch_through_host();
+    let arguments = [&[naming::short_name().into()], invocation.arguments()].concat();
+    execute(catalog, arguments)
+}
+
+fn execute(mut catalog: Catalog, mut arguments: Vec<OsString>) -> ExitCode {
     let commands = COMMANDS.get_or_init(|| all_commands(std::mem::take(&mut catalog.commands)));
     assert!(CATALOG.set(catalog).is_ok(), "a process runs one program");
-    naming::set_program_name(name);
     processes::die_with_parent();
+    if let Some(command) = processes::relaunched_command() {
+        arguments = [vec![naming::short_name().into()], command].concat();
+    }
+
     let result = match definition(commands).try_get_matches_from(arguments) {
         Ok(matches) => dispatch(commands, &matches),
         Err(message) => Ok(help::explain_usage(message)),
@@ -121,9 +145,8 @@ fn definition(commands: &[Command]) -> clap::Command {
     let layouts = hovercraft_core::LAYOUTS.iter().chain(&hovercraft_runtime::storage::LAYOUTS);
     let layouts: Vec<String> = layouts.map(|(name, number)| format!("{name} {number}")).collect();
     let mut command = clap::Command::new(naming::short_name())
-        // clap wants a text that lives as long as the process.
-        .long_version(&*format!("{version}\nlayouts: {}", layouts.join(", ")).leak())
-        .version(&*version.leak())
+        .long_version(format!("{version}\nlayouts: {}", layouts.join(", ")))
+        .version(version)
         .subcommand_required(true)
         .arg_required_else_help(true)
         .subcommands(commands.iter().map(Command::definition));
@@ -134,7 +157,7 @@ fn definition(commands: &[Command]) -> clap::Command {
     if let Some(about) = &catalog.about {
         command = command.about(about.lines().next().unwrap_or_default().to_owned()).long_about(about.to_owned());
     }
-    help::with_sections(naming::own_help(command.after_help(help::examples())), commands)
+    help::with_sections(naming::rename_in_help(command.after_help(help::examples()), program_name()), commands)
 }
 
 #[cfg(test)]

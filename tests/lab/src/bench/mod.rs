@@ -14,7 +14,6 @@ mod state;
 
 use std::process::ExitCode;
 
-use hovercraft_bench::workload::Workloads;
 use hovercraft_bench::{Subcommands, curve, run};
 use hovercraft_commands::output::Failure;
 
@@ -45,13 +44,9 @@ impl Subcommands for Command {
     }
 }
 
-/// Returns the command `bench` for these workloads, which must be those of the bundled
-/// services.
-///
-/// # Panics
-/// If this process has created a command `bench` before.
-pub(crate) fn command(all: Workloads) -> hovercraft_commands::Command {
-    hovercraft_bench::command_with::<Command>(all)
+/// Returns the `bench` command. The program must have the workloads of the bundled services.
+pub(crate) fn command() -> hovercraft_commands::Command {
+    hovercraft_bench::command_with::<Command>()
 }
 
 /// Places an added option among the flattened ones in the help. It is a trait because

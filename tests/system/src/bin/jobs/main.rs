@@ -14,8 +14,10 @@
 //! | `tagged` | 1 | has requests that the encoding cannot carry |
 //! | `rows-1` to `rows-3` | 1 to 3 | has a table instead, whose rows get a field in each version |
 //! | `blobs` | 1 | stores texts in a table instead |
+//! | `host` | 1 | has its own clap parser, which contains the commands |
 
 mod first;
+mod host;
 mod rows;
 
 use std::collections::BTreeMap;
@@ -299,6 +301,7 @@ fn main() -> ExitCode {
         "inserted-raised" => run::<inserted::Jobs<2>>(),
         "migrated" => run::<migrated::Jobs<2>>(),
         "third" => run::<migrated::Jobs<3>>(),
+        "host" => host::main(),
         "other" => run::<Other>(),
         "tagged" => run::<tagged::Jobs>(),
         "blobs" => run::<lab::blobs::Blobs>(),

@@ -1,0 +1,247 @@
+//! The commands as subcommands of another clap parser, the host's.
+//!
+//! The host's parser gets a stub for each command, which collects its arguments verbatim. They are
+//! parsed later with the real definition, for two reasons. That definition depends on the services,
+//! which the host names only after parsing. And clap merges global options by id across all levels,
+//! so our `--config` would overwrite a `config` of the host with a value of another type.
+
+use std::cell::RefCell;
+use std::collections::BTreeSet;
+use std::ffi::{OsStr, OsString};
+use std::path::Path;
+
+use clap::error::ErrorKind;
+use clap::{Arg, ArgMatches, value_parser};
+
+use super::all_commands;
+use crate::definition::{Command, Section};
+use crate::{naming, output};
+
+/// Id of a hidden option that marks a stub. Its default value carries the path of the commands from
+/// the parser to the matches.
+const PATH: &str = "hovercraft-path";
+/// Id of the positional argument that collects everything after the first [`WORDS`] arguments.
+const REST: &str = "hovercraft-rest";
+/// Id of the positional argument that collects everything after `--`.
+const ESCAPED: &str = "hovercraft-escaped";
+/// Number of arguments among which the host's global options are recognized. Each needs its own
+/// positional argument, because clap stops looking for options inside one with several values.
+const WORDS: usize = 32;
+
+thread_local! {
+    /// Names of commands that the host defines itself. A derived parser asks a flattened variant
+    /// first, through `has_subcommand`, which gets nothing but the name.
+    static SHADOWED: RefCell<BTreeSet<String>> = const { RefCell::new(BTreeSet::new()) };
+}
+
+/// A command that the host's parser has recognized, with its unparsed arguments.
+#[derive(Clone, Debug)]
+pub struct Invocation {
+    path: String,
+    arguments: Vec<OsString>,
+}
+
+impl Invocation {
+    /// Reads the invocation from the matches of the command that contains the stubs.
+    ///
+    /// # Errors
+    /// There is no subcommand, or it is one of the host's.
+    pub fn from_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let Some((name, stub)) = matches.subcommand() else {
+            return Err(clap::Error::raw(ErrorKind::MissingSubcommand, "a subcommand is required"));
+        };
+        let Ok(Some(path)) = stub.try_get_one::<String>(PATH) else {
+            return Err(clap::Error::raw(ErrorKind::InvalidSubcommand, format!("unrecognized subcommand '{name}'")));
+        };
+
+        let mut arguments = Vec::new();
+        for (name, level) in std::iter::successors(Some((name, stub)), |(_, level)| level.subcommand()) {
+            arguments.push(name.into());
+            for id in word_ids().chain([REST.to_owned()]) {
+                arguments.extend(level.get_raw(&id).into_iter().flatten().map(OsStr::to_owned));
+            }
+            if let Some(escaped) = level.get_raw(ESCAPED) {
+                arguments.push("--".into());
+                arguments.extend(escaped.map(OsStr::to_owned));
+            }
+        }
+        Ok(Self { path: path.clone(), arguments })
+    }
+
+    /// Returns what a user types before the name of a command, such as `shop admin`.
+    pub fn path(&self) -> &str {
+        &self.path
+    }
+
+    /// Returns the name of the command, followed by its arguments.
+    pub fn arguments(&self) -> &[OsString] {
+        &self.arguments
+    }
+}
+
+/// Returns the commands that a host offers. `optional` are those of the enabled features.
+///
+/// `completions` and `manual` are left out, because they do not know the host's command line.
+fn offered(optional: Vec<Command>) -> impl Iterator<Item = Command> {
+    all_commands(optional).into_iter().filter(|command| command.section() != Section::Other && !command.is_left_out())
+}
+
+/// Returns whether `name` is one of our commands in the parser that this thread has used last.
+pub fn has_command(name: &str, optional: Vec<Command>) -> bool {
+    let is_shadowed = SHADOWED.with_borrow(|names| names.contains(name));
+    !is_shadowed && offered(optional).any(|command| command.name() == name)
+}
+
+/// Adds a stub for each command to `host`. `expand` must call [`expand_stub`] with the same
+/// `optional` commands; it is a parameter because clap's deferred functions cannot capture.
+pub fn add_stubs(
+    mut host: clap::Command,
+    optional: Vec<Command>,
+    expand: fn(clap::Command) -> clap::Command,
+) -> clap::Command {
+    for command in offered(optional) {
+        if host.find_subcommand(command.name()).is_some() {
+            shadow(command.name());
+            continue;
+        }
+
+        let about = command.definition().get_about().cloned().unwrap_or_default();
+        let path = Arg::new(PATH).long(PATH).hide(true).help("Internal");
+        host = host.subcommand(clap::Command::new(command.name()).about(about).arg(path).defer(expand));
+    }
+    host.defer(retire_shadowed_stubs)
+}
+
+fn shadow(name: &str) {
+    SHADOWED.with_borrow_mut(|names| names.insert(name.to_owned()));
+}
+
+/// Makes way for the subcommands that the host has added after the stubs. Clap cannot remove a
+/// subcommand, so such a stub becomes a hidden one that does nothing.
+fn retire_shadowed_stubs(host: clap::Command) -> clap::Command {
+    let is_stub = |command: &clap::Command| command.get_arguments().any(|arg| arg.get_id() == PATH);
+    let taken: BTreeSet<String> = host
+        .get_subcommands()
+        .filter(|command| !is_stub(command))
+        .flat_map(|command| command.get_all_aliases().chain([command.get_name()]))
+        .map(str::to_owned)
+        .collect();
+
+    host.mut_subcommands(|command| {
+        if !is_stub(&command) || !taken.contains(command.get_name()) {
+            return command;
+        }
+        shadow(command.get_name());
+        clap::Command::new(format!("hovercraft-{}", command.get_name())).hide(true)
+    })
+}
+
+/// Completes a stub. Clap calls this when it reaches the stub, and only then does the stub have its
+/// full path and the host's global options.
+pub fn expand_stub(stub: clap::Command, optional: Vec<Command>) -> clap::Command {
+    let name = stub.get_name().to_owned();
+    let Some(command) = offered(optional).find(|command| command.name() == name) else { return stub };
+    // The host may shadow this name at another level of its parser.
+    SHADOWED.with_borrow_mut(|names| names.remove(&name));
+
+    let path = match stub.get_bin_name().and_then(|full| full.rsplit_once(' ')) {
+        Some((path, _)) => path.to_owned(),
+        None => path_in(std::env::args_os(), &name),
+    };
+    let real = naming::rename_in_help(command.definition(), &path);
+    let mut parent = clap::Command::new("parent").bin_name(&path).subcommand(real);
+    parent.build();
+    let real = parent.find_subcommand_mut(&name).expect("it was just added");
+
+    let mut ours = BTreeSet::new();
+    collect_flags(real, &mut ours);
+    let stub = stub
+        .disable_help_flag(true)
+        .disable_version_flag(ours.contains("--version"))
+        .infer_long_args(false)
+        .mut_arg(PATH, |arg| arg.default_value(path))
+        .mut_args(|arg| if flags(&arg).any(|flag| ours.contains(&flag)) { unreachable_option(arg) } else { arg });
+    mirror(stub, real)
+}
+
+/// Finds the path of the command `name` in the arguments of a process. This is the fallback for a
+/// parser on which the host has called `build`, which expands the stubs before it names them.
+fn path_in(mut arguments: impl Iterator<Item = OsString>, name: &str) -> String {
+    let executable = arguments.next().unwrap_or_default();
+    let executable = Path::new(&executable).file_name().unwrap_or_default().to_string_lossy().into_owned();
+
+    let mut path = executable.clone();
+    for argument in arguments {
+        match argument.to_string_lossy().as_ref() {
+            word if word == name => return path,
+            // The value of an option looks like a subcommand, and may be a secret.
+            word if word.starts_with('-') => break,
+            "help" => {}
+            word => path = format!("{path} {word}"),
+        }
+    }
+    executable
+}
+
+/// Returns all spellings of an option, such as `--help` and `-h`.
+fn flags(arg: &Arg) -> impl Iterator<Item = String> {
+    let longs = arg.get_all_aliases().into_iter().flatten().chain(arg.get_long());
+    let shorts = arg.get_all_short_aliases().into_iter().flatten().chain(arg.get_short());
+    longs.map(|long| format!("--{long}")).chain(shorts.map(|short| format!("-{short}")))
+}
+
+fn collect_flags(command: &clap::Command, all: &mut BTreeSet<String>) {
+    all.extend(command.get_arguments().flat_map(flags));
+    for subcommand in command.get_subcommands() {
+        collect_flags(subcommand, all);
+    }
+}
+
+/// Takes all spellings from a global option of the host, so that our option of the same name gets
+/// the value. Clap cannot remove an argument.
+fn unreachable_option(arg: Arg) -> Arg {
+    let long = format!("hovercraft-host-{}", arg.get_id());
+    arg.long(long).alias(None).short(None).short_alias(None).hide(true)
+}
+
+fn word_ids() -> impl Iterator<Item = String> {
+    (0..WORDS).map(|index| format!("hovercraft-word-{index}"))
+}
+
+/// Makes `stub` accept any arguments. It also gets the help and the subcommands of `real`, because
+/// the host's parser answers `help cluster init` itself.
+fn mirror(stub: clap::Command, real: &mut clap::Command) -> clap::Command {
+    let help = output::wrapped(&real.render_long_help().ansi().to_string(), output::terminal_width().min(100));
+    let usage = real.render_usage().to_string();
+    let positional =
+        |id: String| Arg::new(id).value_parser(value_parser!(OsString)).hide(true).help("An argument of the command");
+    let mut stub = stub
+        .override_help(help)
+        .override_usage(usage.trim_start_matches("Usage: ").to_owned())
+        .args(word_ids().map(|id| positional(id).allow_hyphen_values(true)))
+        .arg(positional(REST.to_owned()).num_args(1..).allow_hyphen_values(true))
+        .arg(positional(ESCAPED.to_owned()).num_args(1..).last(true));
+
+    // Clap adds `help` to the stub as it did to the real command.
+    for real in real.get_subcommands_mut().filter(|real| real.get_name() != "help") {
+        let about = real.get_about().cloned().unwrap_or_default();
+        let subcommand = clap::Command::new(real.get_name().to_owned()).about(about).hide(real.is_hide_set());
+        stub = stub.subcommand(mirror(subcommand, real));
+    }
+    stub
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_path_is_found_in_the_arguments_of_the_process() {
+        let path = |line: &str| path_in(line.split(' ').map(OsString::from), "status");
+        assert_eq!(path("/bin/shop status --json"), "shop");
+        assert_eq!(path("./shop admin status"), "shop admin");
+        assert_eq!(path("shop --token secret status"), "shop");
+        assert_eq!(path("shop help admin status"), "shop admin");
+        assert_eq!(path("shop completions bash"), "shop");
+    }
+}
