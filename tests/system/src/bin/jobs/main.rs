@@ -15,8 +15,10 @@
 //! | `rows-1` to `rows-3` | 1 to 3 | has a table instead, whose rows get a field in each version |
 //! | `blobs` | 1 | stores texts in a table instead |
 //! | `shop` | 1 | has a feed of orders instead |
+//! | `host` | 1 | has its own clap parser, which contains the commands |
 
 mod first;
+mod host;
 mod rows;
 mod shop;
 
@@ -301,6 +303,7 @@ fn main() -> ExitCode {
         "inserted-raised" => run::<inserted::Jobs<2>>(),
         "migrated" => run::<migrated::Jobs<2>>(),
         "third" => run::<migrated::Jobs<3>>(),
+        "host" => host::main(),
         "other" => run::<Other>(),
         "tagged" => run::<tagged::Jobs>(),
         "blobs" => run::<lab::blobs::Blobs>(),
