@@ -101,7 +101,7 @@ impl Ledger {
                 self.transfers.put(&number, &Transfer { from, to, amount, by: context.client_key() });
                 [from, to].iter().for_each(|account| self.by_account.put(&(*account, number), &()));
 
-                self.changes.push(Change::Transferred { from, to, amount }).expect("the event is small");
+                self.changes.push(Change::Transferred { from, to, amount }, context).expect("the event is small");
                 self.changes.keep(FEED_BYTES);
             }
             Request::Statement { .. } | Request::Changes(_) => return self.query(request, context),

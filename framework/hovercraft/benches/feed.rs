@@ -46,13 +46,13 @@ impl Service for Outbox {
         if matches!(request, Request::Events(_)) { Class::Read } else { Class::Write }
     }
 
-    fn apply(&mut self, request: Request, _: &mut Context<'_>) -> Self::Reply {
+    fn apply(&mut self, request: Request, context: &mut Context<'_>) -> Self::Reply {
         if let Request::Ack(cursor) = request {
             self.0.trim(cursor);
             return None;
         }
         for _ in 0..PAGE_EVENTS_MAX {
-            self.0.push(EVENT.to_owned()).expect("the event is small");
+            self.0.push(EVENT.to_owned(), context).expect("the event is small");
         }
         None
     }

@@ -11,9 +11,9 @@ const HASH_BITS: u32 = 53;
 
 /// The position after one event of a [`Feed`](super::Feed). The default precedes all events.
 ///
-/// A cursor has the event's number and a hash of all events up to it. A restore reuses numbers for
-/// other events, and the hash is how a feed notices that a cursor belongs to the lost history. It
-/// does not protect against forgery.
+/// A cursor has the event's number and a hash of all events up to it, and of the writes that pushed them.
+/// A restore reuses numbers for other events, and the hash is how a feed notices that a cursor belongs
+/// to the lost history. It does not protect against forgery.
 ///
 /// The text form is `NUMBER-HASH` in decimal, for a database column or an idempotency key. The JSON
 /// form is `{"number": 17, "hash": 4711}`.
@@ -41,11 +41,11 @@ impl Cursor {
         self.number
     }
 
-    /// Returns the cursor of the encoded event that follows this one.
+    /// Returns the cursor of the encoded event that follows this one, pushed by the call with `token`.
     ///
     /// The result is replicated state, so it must never change between releases.
-    pub(super) fn next(self, event: &[u8]) -> Self {
-        let hash = SipHasher13::new_with_keys(self.number, self.hash).hash(event);
+    pub(super) fn next(self, token: u64, event: &[u8]) -> Self {
+        let hash = SipHasher13::new_with_keys(token, self.hash).hash(event);
         Self { number: self.number + 1, hash: hash >> (u64::BITS - HASH_BITS) }
     }
 }
@@ -79,7 +79,7 @@ mod tests {
 
     #[test]
     fn the_hash_never_changes() {
-        let cursor = Cursor::default().next(b"first").next(b"second");
+        let cursor = Cursor::default().next(0, b"first").next(1, b"second");
         assert_eq!(cursor.to_string(), "2-4908565150988855");
     }
 

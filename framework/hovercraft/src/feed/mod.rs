@@ -35,9 +35,9 @@
 //!     fn classify(request: &Request) -> Class {
 //!         if matches!(request, Request::Events(_)) { Class::Read } else { Class::Write }
 //!     }
-//!     fn apply(&mut self, request: Request, _: &mut Context) -> Self::Reply {
+//!     fn apply(&mut self, request: Request, context: &mut Context) -> Self::Reply {
 //!         match request {
-//!             Request::Order(item) => _ = self.outbox.push(Change::Ordered(item)).expect("it is small"),
+//!             Request::Order(item) => _ = self.outbox.push(Change::Ordered(item), context).unwrap(),
 //!             Request::Ack(cursor) => _ = self.outbox.trim(cursor),
 //!             Request::Events(_) => {}
 //!         }

@@ -245,7 +245,7 @@ mod tests {
         fn of(events: impl IntoIterator<Item = u32>) -> Self {
             let mut numbers = Self::default();
             for event in events {
-                numbers.0.push(event).unwrap();
+                numbers.0.push(event, &QueryContext::at(1)).unwrap();
             }
             numbers
         }
@@ -278,7 +278,7 @@ mod tests {
         assert_eq!(events(read(&mut pager, 0, &service)), Vec::from_iter(256..300));
         assert_eq!(read(&mut pager, 7, &service), None);
 
-        service.0.push(300).unwrap();
+        service.0.push(300, &QueryContext::at(1)).unwrap();
         assert_eq!(events(read(&mut pager, 7, &service)), [300]);
         assert_eq!(pager.cursor(), service.0.head());
     }
@@ -291,7 +291,7 @@ mod tests {
         assert_eq!(read(&mut pager, 0, &service), None);
         assert_eq!(pager.next_action(), Action::End);
 
-        service.0.push(1).unwrap();
+        service.0.push(1, &QueryContext::at(1)).unwrap();
         assert_eq!(events(read(&mut pager, 100, &service)), [1]);
         assert_eq!(pager.next_action(), Action::End);
     }

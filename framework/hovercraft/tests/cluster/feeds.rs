@@ -48,7 +48,7 @@ impl Service for Numbers {
         match request {
             Request::Push(count) => {
                 for _ in 0..count {
-                    self.0.push(self.0.head().number() + 1).unwrap();
+                    self.0.push(self.0.head().number() + 1, context).unwrap();
                 }
             }
             Request::Ack(cursor) => _ = self.0.trim(cursor),

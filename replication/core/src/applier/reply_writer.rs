@@ -13,7 +13,7 @@ use super::{ApplierConfig, ApplierCounters, Transmit};
 use crate::id::{ClusterId, LogIndex};
 use crate::log::entry::{Bundling, RequestHead};
 use crate::log::settings::Settings;
-use crate::reasons::{QUERY_PANICKED, REASON_EVICTED, REPLY_TOO_LARGE};
+use crate::reasons::{REASON_EVICTED, REPLY_TOO_LARGE};
 use crate::service::Reply;
 use crate::session::{CachedReply, Remembered};
 
@@ -408,7 +408,7 @@ pub(super) fn status_of(reply: &Reply) -> Option<ReplyStatus> {
 pub(super) fn fail_read(index: LogIndex, message: &str, reply: &mut Reply, counters: &mut ApplierCounters) {
     tracing::warn!(index, message, "the service panicked in a query");
     counters.reads_panicked += 1;
-    reply.fail(&format!("{QUERY_PANICKED}{message}"));
+    reply.fail_by_panic(message);
 }
 
 #[cfg(test)]

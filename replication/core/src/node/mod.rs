@@ -100,6 +100,7 @@ mod snapshots;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -432,9 +433,11 @@ impl Node {
         }
     }
 
-    /// Frees the slot of a local read whose caller has gone. The read may still produce a result.
-    pub fn cancel_local_read(&mut self, id: LocalReadId) {
-        self.parts.local_reads.cancel(id);
+    /// Frees the slots of local reads whose callers have gone. The reads may still produce results.
+    ///
+    /// Each call scans all pending reads, so pass as many ids as are known.
+    pub fn cancel_local_reads(&mut self, ids: &BTreeSet<LocalReadId>) {
+        self.parts.local_reads.cancel(ids);
     }
 
     /// Handles the report that the applier has produced the result of a local read.

@@ -1,5 +1,7 @@
 //! The buffer into which a state machine writes its reply.
 
+use crate::reasons::QUERY_PANICKED;
+
 /// Buffer for the reply to a request, with a maximum length.
 ///
 /// The maximum is `limits.reply_max` of the configuration (64 KiB by default). If a service writes
@@ -48,7 +50,17 @@ impl Reply {
     /// The client gets a `CallError` of the kind `Service` with this reason. A write counts as
     /// executed, and every node must return the same error.
     pub fn fail(&mut self, message: &str) {
-        self.replace(Kind::Error, message);
+        // The message may quote a request, and a client takes this prefix for "not executed".
+        if message.starts_with(QUERY_PANICKED) {
+            self.replace(Kind::Error, &format!("error: {message}"));
+        } else {
+            self.replace(Kind::Error, message);
+        }
+    }
+
+    /// Replaces the reply to a read by the `message` of the service's panic.
+    pub(crate) fn fail_by_panic(&mut self, message: &str) {
+        self.replace(Kind::Error, &format!("{QUERY_PANICKED}{message}"));
     }
 
     /// Returns whether the reply is an error message.
@@ -130,6 +142,16 @@ impl Reply {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_service_cannot_make_an_executed_write_look_unexecuted() {
+        use crate::reasons::{CallErrorKind, Executed, classify_failure};
+
+        let mut reply = Reply::new(100);
+        reply.fail(QUERY_PANICKED);
+        let (kind, executed, _) = classify_failure(str::from_utf8(reply.as_bytes()).unwrap());
+        assert_eq!((kind, executed), (CallErrorKind::Service, Executed::Yes));
+    }
 
     #[test]
     fn reply_at_the_limit_and_one_past_it() {

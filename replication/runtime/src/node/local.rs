@@ -3,7 +3,7 @@
 //! The node core decides what happens to a read (protocol.md §5.13). A caller queues its call here
 //! and wakes the network thread. The thread that executes the read wakes the caller directly.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -57,7 +57,7 @@ struct State {
 #[derive(Default)]
 struct Inbox {
     submitted: BTreeMap<LocalReadId, Submitted>,
-    cancelled: Vec<LocalReadId>,
+    cancelled: BTreeSet<LocalReadId>,
     finished: Vec<LocalReadId>,
     wants_status: bool,
 }
@@ -267,7 +267,7 @@ impl Drop for Pending<'_> {
         let is_unanswered_read = matches!(call, Some(Call::Waiting { is_for_status: false, .. }));
         if is_unanswered_read && state.inbox.submitted.remove(&self.id).is_none() {
             // The core learns of this before the next read, so the thread need not wake up now.
-            state.inbox.cancelled.push(self.id);
+            state.inbox.cancelled.insert(self.id);
             self.replica.0.has_events.store(true, Ordering::Release);
         }
         // Dropping a waker runs the executor's code, which must not find the lock held.
@@ -297,8 +297,8 @@ impl Attachment {
         let inbox = std::mem::take(&mut state.inbox);
         drop(state);
 
-        for id in inbox.cancelled {
-            node.cancel_local_read(id);
+        if !inbox.cancelled.is_empty() {
+            node.cancel_local_reads(&inbox.cancelled);
         }
         for id in inbox.finished {
             node.handle_local_read_finished(now, id);

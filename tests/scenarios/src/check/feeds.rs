@@ -88,7 +88,7 @@ impl<C: Change> Shop<C> {
     fn sell(&mut self, item: u8, context: &mut Context<'_>) {
         let result = context.transaction(self, |shop, context| {
             shop.sales.put(&(shop.sold + 1), &item);
-            shop.changes.push(C::new(item, context.version())).expect("the event is small");
+            shop.changes.push(C::new(item, context.version()), context).expect("the event is small");
             shop.changes.keep(FEED_BYTES);
             if item.is_multiple_of(4) { Err(()) } else { Ok(()) }
         });

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use hovercraft_core::service::{Message, NESTING_MAX, decode, decode_message, encode};
+use hovercraft_core::service::{Message, NESTING_MAX, QueryContext, decode, decode_message, encode};
 use hovercraft_core::table::Table;
 use serde::{Deserialize, Serialize};
 
@@ -47,23 +47,6 @@ const ENDS: u8 = 0;
 /// Make `T` an enum, because a later version of the service may append variants but not add fields:
 /// cursors hash the encoded events. For the same reason `T` must not contain a `HashMap` or `HashSet`.
 ///
-/// ```
-/// use hovercraft::Feed;
-/// use hovercraft::feed::{Cursor, Page};
-///
-/// let mut feed = Feed::new();
-/// let first = feed.push(10)?;
-/// let second = feed.push(20)?;
-///
-/// let Page::Events { entries, head } = feed.read(first) else { unreachable!() };
-/// assert_eq!((entries[0].event, head), (20, second));
-///
-/// feed.trim(first);
-/// assert_eq!(feed.len(), 1);
-/// assert_eq!(feed.read(Cursor::default()), Page::Trimmed { oldest: first });
-/// # Ok::<(), hovercraft::feed::PushError>(())
-/// ```
-///
 /// # Panics
 /// Like a [`Table`], if `T` fails to serialize a value.
 #[derive(Serialize, Deserialize)]
@@ -104,11 +87,14 @@ impl<T: Message> Feed<T> {
 
     /// Appends an event, and returns its cursor.
     ///
+    /// Pass the `Context` of the write or timer. The cursor covers its [token](QueryContext::token), so
+    /// an equal event that takes this number after a restore gets a different cursor.
+    ///
     /// # Errors
     /// If no reply could carry the event, because that would block all consumers. The feed is then
     /// unchanged. An event of numbers and other small values is never refused, so `expect` is fine
     /// there. If clients choose its size, let the write fail instead.
-    pub fn push(&mut self, event: T) -> Result<Cursor, PushError> {
+    pub fn push(&mut self, event: T, context: &QueryContext) -> Result<Cursor, PushError> {
         // Each `1` is the encoding of a `Some` around the event.
         let nested = encode(&([1_u8; REPLY_LEVELS], &event));
         let bytes = &nested[REPLY_LEVELS..];
@@ -121,7 +107,7 @@ impl<T: Message> Feed<T> {
 
         let mut ends = self.ends();
         ends.head = Mark {
-            cursor: ends.head.cursor.next(bytes),
+            cursor: ends.head.cursor.next(context.token(), bytes),
             offset: ends.head.offset + (bytes.len() + Cursor::ENCODED_BYTES_MAX) as u64,
         };
         self.rows.put(&ends.head.cursor.number(), &Row { mark: ends.head, event });

@@ -1,17 +1,21 @@
 use std::num::NonZeroU8;
 
+use hovercraft_core::service::Effects;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::Index;
 
 use super::*;
-use crate::service::{Effects, encoded_len};
-use crate::{Context, QueryContext};
+use crate::Context;
+use crate::service::encoded_len;
+
+/// The context of all pushes, so that equal histories have equal cursors.
+const WRITE: QueryContext = QueryContext::at(1);
 
 fn feed_of(events: impl IntoIterator<Item = u32>) -> Feed<u32> {
     let mut feed = Feed::new();
     for event in events {
-        feed.push(event).unwrap();
+        feed.push(event, &WRITE).unwrap();
     }
     feed
 }
@@ -43,13 +47,23 @@ fn a_reader_notices_that_a_restore_has_lost_its_events() {
     let mut restored = feed_of([1]);
     for event in [7, 8, 9] {
         assert_eq!(restored.read(seen), diverged);
-        restored.push(event).unwrap();
+        restored.push(event, &WRITE).unwrap();
     }
     assert_eq!(restored.read(seen), diverged);
 }
 
 #[test]
-fn a_cursor_covers_all_earlier_events_and_nothing_else() {
+fn an_equal_event_of_another_write_gets_another_cursor() {
+    let seen = feed_of([1, 2]).head();
+    let mut restored = feed_of([1]);
+    restored.push(2, &QueryContext::at(9)).unwrap();
+
+    assert_eq!(restored.read(seen), Page::Diverged { oldest: Cursor::default() });
+    assert_eq!(restored.trim(seen), Cursor::default());
+}
+
+#[test]
+fn a_cursor_covers_all_earlier_events() {
     let seen = feed_of([1, 2, 3]).head();
     assert_eq!(feed_of([1, 7, 3, 4]).read(seen), Page::Diverged { oldest: Cursor::default() });
     assert_eq!(entries(&feed_of([1, 2, 3, 4]), seen)[0].event, 4);
@@ -60,13 +74,13 @@ fn a_failed_transaction_undoes_pushes_and_trims() {
     let mut feed = feed_of([1, 2]);
     let hash = feed.state_hash();
     roll_back(&mut feed, |feed| {
-        let cursor = feed.push(3).unwrap();
+        let cursor = feed.push(3, &WRITE).unwrap();
         feed.trim(cursor);
     });
 
     assert_eq!(feed.state_hash(), hash);
     assert_eq!(entries(&feed, Cursor::default()).len(), 2);
-    assert_eq!(feed.push(4), Ok(feed_of([1, 2, 4]).head()));
+    assert_eq!(feed.push(4, &WRITE), Ok(feed_of([1, 2, 4]).head()));
 }
 
 #[test]
@@ -77,7 +91,7 @@ fn an_outbox_that_is_trimmed_to_its_head_continues() {
     assert!(feed.is_empty() && feed.rows.is_empty());
     assert_eq!(entries(&feed, head), []);
 
-    let cursor = feed.push(3).unwrap();
+    let cursor = feed.push(3, &WRITE).unwrap();
     assert_eq!(entries(&feed, head), [Entry { cursor, event: 3 }]);
     assert_eq!(feed.read(Cursor::default()), Page::Trimmed { oldest: head });
 }
@@ -97,7 +111,7 @@ fn an_acknowledgement_from_before_a_restore_trims_nothing() {
 fn keep_bounds_a_feed_that_nobody_reads() {
     let mut feed = Feed::new();
     for _ in 0..100 {
-        feed.push(()).unwrap();
+        feed.push((), &WRITE).unwrap();
         feed.keep(10 * 18);
     }
     assert_eq!((feed.len(), feed.size(), feed.rows.len()), (10, 180, 10));
@@ -130,7 +144,7 @@ fn a_large_trim_takes_effect_immediately_and_frees_its_rows_in_steps() {
 
     // The row of this cursor still exists.
     assert_eq!(feed.read(early), Page::Trimmed { oldest: head });
-    feed.push(0).unwrap();
+    feed.push(0, &WRITE).unwrap();
     assert_eq!(feed.rows.len(), 600 - 256 + 1 - DELETES_PER_PUSH);
 
     assert!(feed.reclaim());
@@ -144,9 +158,9 @@ fn the_largest_event_fits_a_page_and_a_larger_one_is_refused() {
     // The length of the text takes 3 bytes.
     let event = |bytes: usize| "x".repeat(bytes - 3);
     let mut feed = Feed::new();
-    let first = feed.push(event(EVENT_BYTES_MAX)).unwrap();
-    let second = feed.push(event(EVENT_BYTES_MAX)).unwrap();
-    assert_eq!(feed.push(event(EVENT_BYTES_MAX + 1)), Err(PushError::TooLarge { bytes: EVENT_BYTES_MAX + 1 }));
+    let first = feed.push(event(EVENT_BYTES_MAX), &WRITE).unwrap();
+    let second = feed.push(event(EVENT_BYTES_MAX), &WRITE).unwrap();
+    assert_eq!(feed.push(event(EVENT_BYTES_MAX + 1), &WRITE), Err(PushError::TooLarge { bytes: EVENT_BYTES_MAX + 1 }));
 
     assert_eq!(feed.head(), second);
     assert_eq!(entries(&feed, Cursor::default()).len(), 1);
@@ -161,8 +175,8 @@ fn the_deepest_event_fits_a_reply_and_a_deeper_one_is_refused() {
     let chain = |levels: usize| (1..levels).fold(Chain(None), |inner, _| Chain(Some(Box::new(inner))));
 
     let mut feed = Feed::new();
-    feed.push(chain(EVENT_NESTING_MAX)).unwrap();
-    assert_eq!(feed.push(chain(EVENT_NESTING_MAX + 1)), Err(PushError::TooDeep));
+    feed.push(chain(EVENT_NESTING_MAX), &WRITE).unwrap();
+    assert_eq!(feed.push(chain(EVENT_NESTING_MAX + 1), &WRITE), Err(PushError::TooDeep));
 
     let reply = encode(&([1_u8; 6], feed.read(Cursor::default())));
     assert!(decode_message::<Option<Option<InFourLevels<Page<Chain>>>>>(&reply).is_ok());
@@ -181,8 +195,8 @@ fn an_event_that_cannot_be_decoded_is_refused() {
     }
 
     let mut feed = Feed::new();
-    assert_eq!(feed.push(Quantity(0)), Err(PushError::Undecodable));
-    assert_eq!(feed.push(Quantity(1)).map(Cursor::number), Ok(1));
+    assert_eq!(feed.push(Quantity(0), &WRITE), Err(PushError::Undecodable));
+    assert_eq!(feed.push(Quantity(1), &WRITE).map(Cursor::number), Ok(1));
 }
 
 #[test]
@@ -201,7 +215,7 @@ fn a_read_view_does_not_see_later_changes() {
     let before = feed.read(Cursor::default());
     let view = feed.read_view().unwrap();
 
-    let cursor = feed.push(3).unwrap();
+    let cursor = feed.push(3, &WRITE).unwrap();
     feed.trim(cursor);
     assert_eq!(view.read(Cursor::default()), before);
 }
@@ -278,10 +292,10 @@ proptest! {
             match step {
                 Step::Push(len) => {
                     model.history.push("x".repeat(len));
-                    issued.push((feed.push("x".repeat(len)).unwrap(), model.history.clone()));
+                    issued.push((feed.push("x".repeat(len), &WRITE).unwrap(), model.history.clone()));
                 }
                 Step::FailedPush(len) => roll_back(&mut feed, |feed| {
-                    feed.push("x".repeat(len)).unwrap();
+                    feed.push("x".repeat(len), &WRITE).unwrap();
                     feed.keep(0);
                 }),
                 Step::Trim(index) => {

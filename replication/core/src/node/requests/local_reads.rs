@@ -3,7 +3,7 @@
 //! The applier executes its work in order. So a read has reached its position as soon as the entry
 //! at that position has been dispatched, and the node need not wait until it is applied.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 
 use r2p2::Instant;
@@ -24,7 +24,8 @@ use crate::service::{Class, Descriptor, Fit};
 pub const LOCAL_READS_MAX: usize = 4096;
 
 /// Maximum number of local reads that wait for their position. Positions may come from the
-/// application's users, and forged ones must not crowd out the reads that can run.
+/// application's users, and forged ones must not crowd out other reads. So at this limit, the read
+/// that is furthest ahead fails.
 const AHEAD_MAX: usize = LOCAL_READS_MAX / 2;
 
 /// Maximum number of local reads that the applier has. A log entry never waits for more than these.
@@ -103,7 +104,15 @@ impl LocalReads {
         }
 
         self.next_deadline = Some(self.next_deadline.map_or(read.deadline, |next| next.min(read.deadline)));
+        let is_ahead = read.after.index() > execution.dispatched();
         self.ahead.insert((read.after.index(), read.id), read);
+
+        if is_ahead
+            && self.ahead.len() > AHEAD_MAX
+            && let Some((_, furthest)) = self.ahead.pop_last()
+        {
+            fail(furthest.id, LocalReadError::QueueFull, cx.out);
+        }
     }
 
     fn admit(
@@ -117,14 +126,12 @@ impl LocalReads {
             return Err(LocalReadError::ForeignPosition(read.after));
         }
         readable.map_err(LocalReadError::Unavailable)?;
+        if self.len() >= LOCAL_READS_MAX {
+            return Err(LocalReadError::QueueFull);
+        }
 
         if let LocalQuery::Request(request) = &read.query {
             self.check_request(request, cx.raft.log().settings_at(dispatched))?;
-        }
-
-        let is_ahead = read.after.index() > dispatched;
-        if self.len() >= LOCAL_READS_MAX || is_ahead && self.ahead.len() >= AHEAD_MAX {
-            return Err(LocalReadError::QueueFull);
         }
         Ok(())
     }
@@ -223,10 +230,10 @@ impl LocalReads {
         self.next_deadline = next_deadline;
     }
 
-    /// Forgets a read whose result nobody waits for, unless the applier already has it.
-    pub(crate) fn cancel(&mut self, id: LocalReadId) {
-        self.ahead.retain(|_, read| read.id != id);
-        self.ready.retain(|read| read.id != id);
+    /// Forgets reads whose results nobody waits for, unless the applier already has them.
+    pub(crate) fn cancel(&mut self, ids: &BTreeSet<LocalReadId>) {
+        self.ahead.retain(|_, read| !ids.contains(&read.id));
+        self.ready.retain(|read| !ids.contains(&read.id));
     }
 
     /// Frees the slot of a read that the applier has finished.

@@ -74,8 +74,15 @@ fn forged_positions_fill_only_their_share_of_the_queue() {
     assert_eq!(s.counters(node).local_reads_refused_full, 1);
     assert_eq!(read(&mut s, node), Ok(1));
 
+    // A genuine position is nearer, so its read displaces a forged one.
+    let next = Position::new(position(&s).cluster(), position(&s).index() + 50);
+    begin(&mut s, node, Get(1), next, MS);
+    assert_eq!(results(&mut s, node), [Err(LocalReadError::QueueFull)]);
+
     s.run_for(2 * MS);
-    assert_eq!(results(&mut s, node).len(), LOCAL_READS_MAX / 2);
+    let expired = results(&mut s, node);
+    assert_eq!(expired.len(), LOCAL_READS_MAX / 2);
+    assert!(expired.contains(&Err(LocalReadError::PositionNotReached(next))));
 }
 
 #[test]

@@ -38,7 +38,7 @@ impl Service for Shop {
 
     fn apply(&mut self, request: Request, context: &mut Context<'_>) -> Reply {
         match request {
-            Request::Order { item } => _ = self.changes.push(Change::Ordered { item }),
+            Request::Order { item } => _ = self.changes.push(Change::Ordered { item }, context),
             Request::Ack(cursor) => _ = self.changes.trim(cursor),
             Request::Events(_) => return self.query(request, context),
         }
