@@ -3,7 +3,7 @@
 //! Later releases add fields. So begin with an existing value, and change only those that you need:
 //!
 //! ```
-//! use hovercraft::config::{ClusterConfig, ConfigError, Durability, FanOut, LocalPorts, Mode};
+//! use hovercraft::config::{ClusterConfig, ConfigErrorKind, Durability, FanOut, LocalPorts, Mode};
 //!
 //! let mut config = ClusterConfig {
 //!     mode: Mode::HovercraftPlusPlus,
@@ -18,15 +18,15 @@
 //! assert_eq!(ClusterConfig::parse(&config.to_toml())?.limits, config.limits);
 //!
 //! let misspelt = ClusterConfig::parse("durabilty = 'sync'");
-//! assert!(matches!(misspelt, Err(ConfigError::UnknownKey { .. })));
+//! assert_eq!(misspelt.unwrap_err().kind(), ConfigErrorKind::UnknownKey);
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 
 #[doc(inline)]
 pub use hovercraft_config::{
-    Address, AggregatorSection, ClientSection, ClusterConfig, ConfigError, Durability, FanOut, FaultsSection,
-    GatewaySection, LimitsSection, LocalPorts, NodeEntry, RouterChoice, RouterSection, TelemetrySection, Threads,
-    TimingSection,
+    Address, AggregatorSection, ClientSection, ClusterConfig, ConfigError, ConfigErrorKind, Durability, FanOut,
+    FaultsSection, GatewaySection, LimitsSection, LocalPorts, NodeEntry, RouterChoice, RouterSection, TelemetrySection,
+    Threads, TimingSection,
 };
 #[doc(inline)]
 pub use hovercraft_core::config::Mode;

@@ -24,7 +24,8 @@ use r2p2_udp::{Clock, Provider};
 use serde::{Deserialize, Serialize};
 use toml::Value;
 
-use super::error::ConfigError;
+use super::error::{ConfigError, ConfigErrorKind, Problem};
+use super::file::File;
 use super::node_entry::{NodeEntry, NodeSection};
 use super::ports::LocalPorts;
 use super::schema::{Section, section};
@@ -50,9 +51,15 @@ const LOOK_UP_TIMEOUT: Duration = Duration::from_secs(12);
 section! {
     /// Configuration of a group: its nodes, their addresses and how they work.
     ///
-    /// Each field is a field or a table of the configuration file; see the
-    /// [crate](crate). The default is three nodes on this machine, at the default ports.
-    pub struct ClusterConfig as config {
+    /// Each field is a key or a table of the configuration file. The default is three nodes on this
+    /// machine, at the default ports.
+    ///
+    /// A configuration means the same whether it is [loaded](Self::load), [parsed](Self::parse), or
+    /// deserialized as a part of an application's own settings. All three reject unknown keys, look
+    /// up host names (which can block for 12 s), and [validate](Self::validate) the result. Relative
+    /// paths start at the working directory. Serializing writes addresses in place of host names.
+    #[serde(try_from = "File")]
+    pub struct ClusterConfig as config via Unchecked {
         /// Failures that an acknowledged write survives. With `memory`, a minority of the nodes may
         /// crash. With `os`, all node processes may crash. With `sync`, all machines may lose
         /// power. Default: `sync` with a `data_dir`, and `memory` without one.
@@ -232,27 +239,30 @@ impl ClusterConfig {
 
     /// Reads and validates a file.
     ///
+    /// If the file has a top-level `[hovercraft]` table, that table is the configuration and the rest
+    /// is ignored. So an application can keep its own settings in the same file.
+    ///
     /// # Errors
     /// The file cannot be read, another user can change it, or [`ClusterConfig::parse`] fails.
     pub fn load(path: impl AsRef<Path>) -> Result<Self, ConfigError> {
         let path = path.as_ref();
-        let in_file = |error| ConfigError::InFile { path: path.to_owned(), error: Box::new(error) };
+        let in_file = |error| Problem::InFile { path: path.to_owned(), error }.into();
         let text = crate::trusted::read_to_string(path).map_err(|source| {
             source
                 .downcast()
-                .map_or_else(|source| ConfigError::Unreadable { path: path.to_owned(), source }, ConfigError::Untrusted)
+                .map_or_else(|source| Problem::Unreadable { path: path.to_owned(), source }, Problem::Untrusted)
         })?;
         Self::parse(&text).map_err(in_file)
     }
 
-    /// Reads and validates a file, as [`load`](Self::load). Waits until the name of `node` has a
+    /// Reads and validates a file, as [`load`](Self::load). Waits until the host name of `node` has a
     /// usable address, because name servers follow a new container with a delay.
     ///
     /// # Errors
     /// As for [`load`](Self::load), after `timeout` if the reason is a host name.
     #[expect(clippy::disallowed_methods, reason = "no event tells that a name server knows a name")]
-    #[doc(hidden)]
-    pub fn load_for_node(path: &Path, node: NodeId, timeout: Duration) -> Result<Self, ConfigError> {
+    pub fn load_for_node(path: impl AsRef<Path>, node: NodeId, timeout: Duration) -> Result<Self, ConfigError> {
+        let path = path.as_ref();
         let clock = Clock::new();
         let end = clock.now() + timeout;
         let mut has_told = false;
@@ -262,12 +272,11 @@ impl ClusterConfig {
                 Ok(config) => return Ok(config),
                 Err(error) => error,
             };
-            let cause = if let ConfigError::InFile { error, .. } = &error { error } else { &error };
-            if !matches!(cause, ConfigError::LookUp(_)) || clock.now() >= end {
+            if error.kind() != ConfigErrorKind::LookUp || clock.now() >= end {
                 return Err(error);
             }
             if !std::mem::replace(&mut has_told, true) {
-                tracing::warn!("{cause}; trying again for {} s", timeout.as_secs());
+                tracing::warn!("{error}; trying again for {} s", timeout.as_secs());
             }
             std::thread::sleep(LOOK_UP_AGAIN);
         }
@@ -278,7 +287,7 @@ impl ClusterConfig {
     #[doc(hidden)]
     pub fn check_own_name(&self, node: NodeId) -> Result<(), ConfigError> {
         if self.names.discovery.is_some() && self.names.nodes.is_empty() {
-            return Err(ConfigError::NoIds);
+            return Err(Problem::NoIds.into());
         }
         let (Some(entry), Some(names)) = (self.entry(node), self.names.of_node(node)) else { return Ok(()) };
         if let Some(name) = entry.addresses().all().find_map(|at| self.names.behind(at)) {
@@ -292,7 +301,7 @@ impl ClusterConfig {
         } else {
             return Ok(());
         };
-        Err(ConfigError::LookUp(format!("`{}` has the address {ip}, {why}", names.peers)))
+        Err(Problem::LookUp(format!("`{}` has the address {ip}, {why}", names.peers)).into())
     }
 
     /// The host names that could not be resolved when the configuration file was read.
@@ -316,38 +325,36 @@ impl ClusterConfig {
         }
     }
 
-    /// Parses and validates TOML. Looks up host names in addresses, for at most 12 s or the time of
-    /// [`limit_look_ups`](super::limit_look_ups).
+    /// Parses and validates TOML, or its top-level `[hovercraft]` table if it has one. Looks up host
+    /// names in addresses, for at most 12 s.
     ///
     /// # Errors
     /// The first syntax error, unknown key or invalid value.
     pub fn parse(text: &str) -> Result<Self, ConfigError> {
-        resolver::within(LOOK_UP_TIMEOUT, || Self::parse_and_look_up(text))
+        File::parse(text)?.try_into()
     }
 
-    fn parse_and_look_up(text: &str) -> Result<Self, ConfigError> {
-        let table: toml::Table = text.parse().map_err(|error| ConfigError::Syntax(Box::new(error)))?;
-        unknown_fields::check(&table, &Self::schema())?;
-        let names = Names::of_file(&table);
+    fn check_and_look_up(file: &File) -> Result<Self, ConfigError> {
+        unknown_fields::check(file.table(), &Self::schema())?;
+        let names = Names::of_file(file.table());
         names.prepare();
-        // Parses the text again instead of converting the table, because only then errors name the
-        // line.
-        let mut config: Self = toml::from_str(text).map_err(|error| ConfigError::Syntax(Box::new(error)))?;
+        let mut config = file.read::<Unchecked>()?.into_section();
         config.names = names;
         if let Some(name) = &config.names.discovery {
             (config.nodes, config.names.nodes) =
-                discovery::nodes(name, config.initial_nodes, &config.names).map_err(ConfigError::LookUp)?;
+                discovery::nodes(name, config.initial_nodes, &config.names).map_err(Problem::LookUp)?;
         }
         config.match_groups_to_nodes();
-        let valid = config.validate();
+        let valid = config.find_problem();
         // A placeholder looks like another machine, which would hide a misspelt name behind a
         // missing key.
-        let is_lost = matches!(valid, Err(ConfigError::NoKey { .. }))
+        let is_lost = matches!(valid, Err(Problem::NoKey { .. }))
             || config.nodes.iter().all(|entry| host::is_placeholder(entry.requests));
         if let Some(name) = config.unknown_names().next().filter(|_| is_lost) {
             return Err(unknown(name));
         }
-        valid.map(|()| config)
+        valid?;
+        Ok(config)
     }
 
     /// Returns the configuration as TOML that [`ClusterConfig::parse`] accepts. The text explains
@@ -394,6 +401,15 @@ impl ClusterConfig {
     }
 }
 
+#[doc(hidden)]
+impl TryFrom<File> for ClusterConfig {
+    type Error = ConfigError;
+
+    fn try_from(file: File) -> Result<Self, ConfigError> {
+        resolver::within(LOOK_UP_TIMEOUT, || Self::check_and_look_up(&file))
+    }
+}
+
 /// Checks, and warnings about valid but unusual configurations.
 impl ClusterConfig {
     /// Checks everything that can be checked without opening a socket.
@@ -401,6 +417,10 @@ impl ClusterConfig {
     /// # Errors
     /// The first problem found.
     pub fn validate(&self) -> Result<(), ConfigError> {
+        Ok(self.find_problem()?)
+    }
+
+    fn find_problem(&self) -> Result<(), Problem> {
         self.sections().iter().try_for_each(Section::check_ranges)?;
         self.validate_datapath()?;
         self.validate_durability()?;
@@ -474,59 +494,59 @@ impl ClusterConfig {
         })
     }
 
-    fn validate_datapath(&self) -> Result<(), ConfigError> {
+    fn validate_datapath(&self) -> Result<(), Problem> {
         // `auto` always exists. Resolving it would probe system calls, which the start does anyway.
         let is_built_in =
             self.datapath == Provider::AUTO || Provider::BUILT_IN.contains(&Provider::named(&self.datapath)?.name());
         let needs_raw_socket = self.router.as_ref().is_some_and(|router| !router.servers.is_empty());
-        if needs_raw_socket && !is_built_in { Err(ConfigError::RouterServersDatapath) } else { Ok(()) }
+        if needs_raw_socket && !is_built_in { Err(Problem::RouterServersDatapath) } else { Ok(()) }
     }
 
-    fn validate_durability(&self) -> Result<(), ConfigError> {
+    fn validate_durability(&self) -> Result<(), Problem> {
         if self.durability() == Durability::Memory {
             return Ok(());
         }
         if self.mode == Mode::Unreplicated {
-            return Err(ConfigError::UnreplicatedDurable);
+            return Err(Problem::UnreplicatedDurable);
         }
         if self.data_dir.is_none() {
-            return Err(ConfigError::NoDataDir(self.durability().name()));
+            return Err(Problem::NoDataDir(self.durability().name()));
         }
         Ok(())
     }
 
-    fn validate_nodes(&self) -> Result<(), ConfigError> {
+    fn validate_nodes(&self) -> Result<(), Problem> {
         let count = self.nodes.len();
         if !(1..=NODES_MAX).contains(&count) {
-            return Err(ConfigError::NodeCount(count));
+            return Err(Problem::NodeCount(count));
         }
         if self.router.is_some() && self.mode != Mode::Unreplicated {
-            return Err(ConfigError::RouterReplicated);
+            return Err(Problem::RouterReplicated);
         }
         if self.mode == Mode::Unreplicated && count != 1 && self.router.is_none() {
-            return Err(ConfigError::UnreplicatedNodes(count));
+            return Err(Problem::UnreplicatedNodes(count));
         }
         if self.nodes.iter().all(|entry| entry.join) {
-            return Err(ConfigError::NoInitialMembers);
+            return Err(Problem::NoInitialMembers);
         }
         let mut ids = BTreeMap::new();
         for (index, entry) in self.nodes.iter().enumerate() {
             if let Some(first) = ids.insert(entry.id, index) {
-                return Err(ConfigError::DuplicateId { id: entry.id, first, second: index });
+                return Err(Problem::DuplicateId { id: entry.id, first, second: index });
             }
         }
         Ok(())
     }
 
-    fn validate_addresses(&self) -> Result<(), ConfigError> {
+    fn validate_addresses(&self) -> Result<(), Problem> {
         let mut used: BTreeMap<Address, String> = BTreeMap::new();
         let mut claim = |address: Address, field: String| match used.insert(address, field.clone()) {
             None => Ok(()),
-            Some(first) => Err(ConfigError::DuplicateAddress { address, first, second: field }),
+            Some(first) => Err(Problem::DuplicateAddress { address, first, second: field }),
         };
         for (index, entry) in self.nodes.iter().enumerate() {
             if self.fan_out == FanOut::Unicast && self.sessionless_clients && entry.group_requests.is_none() {
-                return Err(ConfigError::NoGroupRequests { index });
+                return Err(Problem::NoGroupRequests { index });
             }
             let addresses = [
                 ("requests", Some(entry.requests)),
@@ -546,7 +566,7 @@ impl ClusterConfig {
             claim(address, field.to_owned())?;
             let elsewhere = self.nodes.iter().find(|entry| !entry.peers.ip().is_loopback());
             if let Some(entry) = elsewhere.filter(|_| address.ip().is_loopback()) {
-                return Err(ConfigError::AggregatorOnLoopback { address, peers: entry.peers });
+                return Err(Problem::AggregatorOnLoopback { address, peers: entry.peers });
             }
         }
         let gateway = self.gateway.map(|gateway| ("gateway.address", gateway.address));
@@ -561,7 +581,7 @@ impl ClusterConfig {
             check_host(&field, *server)?;
             if let Some(first) = servers[..index].iter().position(|other| other == server) {
                 let first = format!("router.servers[{first}]");
-                return Err(ConfigError::DuplicateAddress { address: *server, first, second: field });
+                return Err(Problem::DuplicateAddress { address: *server, first, second: field });
             }
         }
         if self.fan_out == FanOut::Auto {
@@ -570,14 +590,14 @@ impl ClusterConfig {
                 ("peer_group", self.peer_group, self.peer_fan_out()),
             ];
             for (field, address, group) in groups {
-                group.validate().map_err(|error| ConfigError::Group { field, error })?;
+                group.validate().map_err(|error| Problem::Group { field, error })?;
                 claim(address, field.to_owned())?;
             }
         }
         Ok(())
     }
 
-    fn validate_families(&self) -> Result<(), ConfigError> {
+    fn validate_families(&self) -> Result<(), Problem> {
         for (index, entry) in self.nodes.iter().enumerate() {
             let can_use = |own: Address, other: Address| {
                 let own = entry.local(own);
@@ -589,23 +609,23 @@ impl ClusterConfig {
             let peers = self.nodes.iter().map(|other| other.peers).chain(self.aggregator()).map(|at| (entry.peers, at));
             let requests = self.forwarders().into_iter().chain([entry.requests]).map(|at| (entry.requests, at));
             if let Some((_, address)) = peers.chain(requests).find(|(own, other)| !can_use(*own, *other)) {
-                return Err(ConfigError::OtherFamily { index, address });
+                return Err(Problem::OtherFamily { index, address });
             }
         }
         let raw = self.router.iter().filter(|router| !router.servers.is_empty());
         let ipv6 = raw.flat_map(|router| router.servers.iter().chain([&router.address])).find(|at| at.ip().is_ipv6());
-        ipv6.map_or(Ok(()), |address| Err(ConfigError::RouterServersIpv6(*address)))
+        ipv6.map_or(Ok(()), |address| Err(Problem::RouterServersIpv6(*address)))
     }
 
-    fn validate_exposure(&self) -> Result<(), ConfigError> {
+    fn validate_exposure(&self) -> Result<(), Problem> {
         if self.insecure {
-            return if self.key_file.is_some() { Err(ConfigError::InsecureWithKey) } else { Ok(()) };
+            return if self.key_file.is_some() { Err(Problem::InsecureWithKey) } else { Ok(()) };
         }
         if self.router.as_ref().is_some_and(|router| !router.servers.is_empty()) {
-            return Err(ConfigError::RouterServersSealed);
+            return Err(Problem::RouterServersSealed);
         }
         match self.exposed().filter(|_| self.key_file.is_none()) {
-            Some(exposed) => Err(ConfigError::NoKey { exposed }),
+            Some(exposed) => Err(Problem::NoKey { exposed }),
             None => Ok(()),
         }
     }
@@ -654,7 +674,7 @@ impl ClusterConfig {
     /// Returns the error for a node that the configuration does not list.
     #[doc(hidden)]
     pub fn no_such_node(&self, node: NodeId) -> ConfigError {
-        ConfigError::NoSuchNode { node: node.0, known: self.nodes.iter().map(|entry| entry.id).collect() }
+        Problem::NoSuchNode { node: node.0, known: self.nodes.iter().map(|entry| entry.id).collect() }.into()
     }
 
     /// The durability in effect: the setting `durability` if present, else `sync` with a `data_dir`
@@ -691,9 +711,9 @@ impl ClusterConfig {
     /// Directory for the data of `node`: `node-<id>` in `data_dir`.
     ///
     /// # Errors
-    /// [`ConfigError::NoDataDir`] if `data_dir` is not set.
+    /// If `data_dir` is not set.
     pub fn node_dir(&self, node: NodeId) -> Result<PathBuf, ConfigError> {
-        let data_dir = self.data_dir.as_ref().ok_or(ConfigError::NoDataDir(self.durability().name()))?;
+        let data_dir = self.data_dir.as_ref().ok_or(Problem::NoDataDir(self.durability().name()))?;
         Ok(data_dir.join(format!("node-{}", node.0)))
     }
 
@@ -965,7 +985,7 @@ impl ClusterConfig {
 }
 
 /// Checks that `address` can be the address of a socket on one host.
-fn check_host(field: &str, address: Address) -> Result<(), ConfigError> {
+fn check_host(field: &str, address: Address) -> Result<(), Problem> {
     let ip = address.ip();
     let why = if address.port() == 0 {
         "but others cannot send to port 0"
@@ -977,12 +997,12 @@ fn check_host(field: &str, address: Address) -> Result<(), ConfigError> {
     } else {
         return Ok(());
     };
-    Err(ConfigError::NotAHost { field: field.to_owned(), address, why })
+    Err(Problem::NotAHost { field: field.to_owned(), address, why })
 }
 
 /// Returns the error for a host name without an address.
 fn unknown(name: &str) -> ConfigError {
     // The resolver remembers its reply while a file is read.
     let why = host::look_up(name).err().unwrap_or_else(|| format!("cannot look up the host name in `{name}`"));
-    ConfigError::LookUp(format!("{why}; check it with `getent hosts`"))
+    Problem::LookUp(format!("{why}; check it with `getent hosts`")).into()
 }

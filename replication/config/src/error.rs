@@ -1,17 +1,77 @@
 //! [`ConfigError`]: what can be wrong with a configuration.
 
-use std::io;
 use std::path::PathBuf;
+use std::{fmt, io};
 
 use hovercraft_multicast::fan_out::GroupError;
 use r2p2::Address;
+use r2p2_udp::UnknownDatapath;
 
 use crate::NODES_MAX;
 
-/// Reason why a configuration cannot be used. Most messages name the key, its value and a remedy.
-#[derive(Debug, thiserror::Error)]
+/// The reason why a configuration cannot be used.
+///
+/// The message names the key, its value and a remedy. It includes the text of any underlying error,
+/// so there is no [`source`](std::error::Error::source).
+#[derive(Debug)]
+pub struct ConfigError(Box<Problem>);
+
+/// The category of a [`ConfigError`].
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
-pub enum ConfigError {
+pub enum ConfigErrorKind {
+    /// The file does not exist, or cannot be read.
+    Unreadable,
+    /// Another user can change the file, or the path to it.
+    Untrusted,
+    /// The text is not TOML, or a value has the wrong type.
+    Syntax,
+    /// A key does not exist.
+    UnknownKey,
+    /// A value is out of range, or contradicts another one.
+    Invalid,
+    /// A host name has no usable address at present. A later attempt may succeed.
+    LookUp,
+}
+
+impl ConfigError {
+    /// Returns the category of this error.
+    pub fn kind(&self) -> ConfigErrorKind {
+        match &*self.0 {
+            Problem::InFile { error, .. } => error.kind(),
+            Problem::Unreadable { .. } => ConfigErrorKind::Unreadable,
+            Problem::Untrusted(_) => ConfigErrorKind::Untrusted,
+            Problem::Syntax(_) => ConfigErrorKind::Syntax,
+            Problem::UnknownKey { .. } | Problem::RemovedKeys(_) => ConfigErrorKind::UnknownKey,
+            Problem::LookUp(_) => ConfigErrorKind::LookUp,
+            _ => ConfigErrorKind::Invalid,
+        }
+    }
+}
+
+impl fmt::Display for ConfigError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+impl std::error::Error for ConfigError {}
+
+impl From<Problem> for ConfigError {
+    fn from(problem: Problem) -> Self {
+        Self(Box::new(problem))
+    }
+}
+
+impl From<UnknownDatapath> for ConfigError {
+    fn from(error: UnknownDatapath) -> Self {
+        Problem::Datapath(error).into()
+    }
+}
+
+/// Everything that can be wrong with a configuration.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Problem {
     /// The file cannot be read.
     #[error(
         "cannot read the configuration file {}: {source}; check the path, or start without a configuration file to \
@@ -26,7 +86,6 @@ pub enum ConfigError {
     },
     /// Another user can change the file, or the path to it.
     #[error("the configuration cannot be trusted: {0}")]
-    #[doc(hidden)]
     Untrusted(crate::trusted::Untrusted),
     /// The contents of a file are invalid.
     #[error("{}: {error}", path.display())]
@@ -34,11 +93,10 @@ pub enum ConfigError {
         /// Path of the file.
         path: PathBuf,
         /// The error in the file's contents.
-        error: Box<Self>,
+        error: ConfigError,
     },
     /// The text is not TOML, or a value has the wrong type.
     #[error("the configuration cannot be parsed:\n{0}")]
-    #[doc(hidden)]
     Syntax(Box<toml::de::Error>),
     /// The configuration has an unknown key.
     #[error(
@@ -137,7 +195,6 @@ pub enum ConfigError {
     },
     /// The multicast group is invalid.
     #[error("{field}: {error}")]
-    #[doc(hidden)]
     Group {
         /// Configuration key of the multicast address.
         field: &'static str,
@@ -203,7 +260,7 @@ pub enum ConfigError {
     RouterServersDatapath,
     /// The program has no datapath of the configured name.
     #[error(transparent)]
-    Datapath(#[from] r2p2_udp::UnknownDatapath),
+    Datapath(#[from] UnknownDatapath),
     /// A number is out of range.
     #[error("{field} is {value}, but must be from {range}. {help}")]
     OutOfRange {
@@ -230,7 +287,7 @@ pub enum ConfigError {
     },
 }
 
-/// Returns the message of [`ConfigError::RemovedKeys`].
+/// Returns the message of [`Problem::RemovedKeys`].
 fn removed(keys: &[String]) -> String {
     let mut text = match keys {
         [key] => format!("the key `{key}` was removed; delete its line"),

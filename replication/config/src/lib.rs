@@ -27,6 +27,7 @@ mod client_options;
 mod cluster;
 mod discovery;
 mod error;
+mod file;
 pub mod file_watch;
 pub mod keys;
 pub mod names;
@@ -42,7 +43,7 @@ mod tests;
 
 pub use client_options::{ClientOptions, Frontend};
 pub use cluster::{ClusterConfig, Durability, FanOut, Threads};
-pub use error::ConfigError;
+pub use error::{ConfigError, ConfigErrorKind};
 pub use hovercraft_multicast::router::Choice as RouterChoice;
 pub use names::host::look_up;
 pub use names::resolver::within as limit_look_ups;

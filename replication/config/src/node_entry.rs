@@ -19,10 +19,8 @@ pub struct NodeEntry {
     pub join: bool,
     /// Whether a node that joins stays a learner, which receives the whole log and never votes.
     pub learner: bool,
-    /// Log index at which the node has stopped because replaying its log gave different results
-    /// ([`ChangedReplies`](hovercraft_core::node::ChangedReplies)). If this is set, the node
-    /// continues with the new results. An operator decides this for one difference at a time
-    /// (`hovercraft node --accept-changed-replies`), so the configuration file has no such field.
+    /// Log index at which the node has stopped because replaying its log gave different results.
+    /// If this is set, the node continues with the new results. It accepts only that one difference.
     pub accept_changed_replies: Option<LogIndex>,
     /// Local address to which the node binds its `requests` socket, if that differs from the
     /// advertised address. The node's other ports are shifted by the same offset. With port 0, the
@@ -61,6 +59,10 @@ section! {
         pub(super) join: bool = false, common true;
         /// Makes a joining node a permanent learner, which has all data and no vote.
         pub(super) learner: bool = false;
+        /// Lets the node continue although replaying its log gives different replies than before. The
+        /// value is the entry that the node reported when it stopped. Any other difference still
+        /// stops it.
+        pub(super) accept_changed_replies: Option<LogIndex> = None, range 0..=1 << 62, see "../operations/upgrades.md#changed-replies";
         /// Unicast address at which the node receives the client requests that are sent only to it.
         /// The node also sends its replies from this address.
         pub(super) requests: Option<Address> = None, read "host::optional";
@@ -76,9 +78,18 @@ section! {
 
 impl From<NodeEntry> for NodeSection {
     fn from(entry: NodeEntry) -> Self {
-        let NodeEntry { id, join, learner, listen, requests, group_requests, peers, metrics, .. } = entry;
-        let (id, requests, peers) = (Some(id), Some(requests), Some(peers));
-        Self { id, advertise: None, listen, metrics, join, learner, requests, group_requests, peers }
+        Self {
+            id: Some(entry.id),
+            advertise: None,
+            listen: entry.listen,
+            metrics: entry.metrics,
+            join: entry.join,
+            learner: entry.learner,
+            accept_changed_replies: entry.accept_changed_replies,
+            requests: Some(entry.requests),
+            group_requests: entry.group_requests,
+            peers: Some(entry.peers),
+        }
     }
 }
 
@@ -87,7 +98,18 @@ impl TryFrom<NodeSection> for NodeEntry {
     type Error = String;
 
     fn try_from(written: NodeSection) -> Result<Self, String> {
-        let NodeSection { id, join, learner, listen, advertise, requests, group_requests, peers, metrics } = written;
+        let NodeSection {
+            id,
+            join,
+            learner,
+            accept_changed_replies,
+            listen,
+            advertise,
+            requests,
+            group_requests,
+            peers,
+            metrics,
+        } = written;
         let id = id.ok_or("missing field `id`; give each node a number")?;
         let short = advertise.or(listen.filter(Address::is_host)).filter(|_| requests.is_none());
         if advertise.is_some() && requests.is_some() {
@@ -97,7 +119,7 @@ impl TryFrom<NodeSection> for NodeEntry {
         let requests = requests.or(short).ok_or_else(|| missing("requests"))?;
         let next = short.map(|at| Address::new(at.ip(), at.port().wrapping_add(1)));
         let peers = peers.or(next).ok_or_else(|| missing("peers"))?;
-        Ok(Self { id, join, learner, accept_changed_replies: None, listen, requests, group_requests, peers, metrics })
+        Ok(Self { id, join, learner, accept_changed_replies, listen, requests, group_requests, peers, metrics })
     }
 }
 

@@ -29,6 +29,7 @@ fn a_written_configuration_is_read_back_unchanged() {
     config.faults.loss = 0.25;
     config.nodes[4].group_requests = None;
     config.nodes[3].join = true;
+    config.nodes[2].accept_changed_replies = Some(1207);
     assert_eq!(ClusterConfig::parse(&config.to_toml()).unwrap(), config);
     // A section that has only defaults still has its effect.
     let config = ClusterConfig { gateway: Some(GatewaySection::default()), ..ClusterConfig::default() };
@@ -339,6 +340,66 @@ fn groups_on_one_machine_use_different_ports() {
         own.chain([config.request_group, config.peer_group, config.aggregator.address]).collect::<Vec<_>>()
     };
     assert!(all(&one).iter().all(|address| !all(&next).contains(address)));
+}
+
+/// Reads `text` in every way: as a file of its own, as the `[hovercraft]` table of an application's
+/// file, and as a field of an application's settings.
+fn read_in_every_way(text: &str) -> [Result<ClusterConfig, String>; 5] {
+    #[derive(serde::Deserialize)]
+    struct Settings {
+        cluster: ClusterConfig,
+    }
+
+    let nested_in = |name: &str| {
+        let mut file = toml::Table::new();
+        file.insert("port".to_owned(), toml::Value::Integer(8080));
+        file.insert(name.to_owned(), toml::Value::Table(text.parse().unwrap()));
+        file.to_string()
+    };
+    let settings = toml::from_str::<Settings>(&nested_in("cluster"));
+    [
+        ClusterConfig::parse(text).map_err(|error| error.to_string()),
+        ClusterConfig::parse(&nested_in("hovercraft")).map_err(|error| error.to_string()),
+        toml::from_str(text).map_err(|error| error.to_string()),
+        toml::from_str(&nested_in("hovercraft")).map_err(|error| error.to_string()),
+        settings.map(|settings| settings.cluster).map_err(|error| error.to_string()),
+    ]
+}
+
+#[test]
+fn a_configuration_means_the_same_however_it_is_read() {
+    let same = |text: &str| {
+        let [parsed, others @ ..] = read_in_every_way(text).map(Result::unwrap);
+        others.iter().for_each(|other| assert_eq!(*other, parsed, "{text}"));
+        parsed
+    };
+    assert_eq!(same(""), ClusterConfig::default());
+    assert_eq!(same("data_dir = 'data'\n[limits]\nrequest_max = 1000").limits.request_max, 1000);
+
+    let named = same("[[nodes]]\nid = 1\nadvertise = 'localhost:7400'");
+    assert!(named.names.of_node(NodeId(1)).is_some(), "the node looks its name up again");
+    let discovered = same("nodes = 'localhost:7400'");
+    assert_eq!(discovered.nodes[0].requests, "127.0.0.1:7400".parse().unwrap());
+    let ipv6 = same("[[nodes]]\nid = 1\nadvertise = '[::1]:7400'");
+    assert!(ipv6.peer_group.ip().is_ipv6());
+}
+
+#[test]
+fn a_configuration_is_refused_however_it_is_read() {
+    for (text, kind, expected) in [
+        ("gruop = 1", ConfigErrorKind::UnknownKey, "did you mean `group`?"),
+        ("early_commit = true", ConfigErrorKind::UnknownKey, "was removed"),
+        ("mode = 'rfat'", ConfigErrorKind::Syntax, "unknown variant `rfat`"),
+        ("ttl = 256", ConfigErrorKind::Invalid, "must be from 0 to 255"),
+        ("durability = 'sync'", ConfigErrorKind::Invalid, "`data_dir` is not set"),
+        ("[[nodes]]\nid = 1\nadvertise = '10.0.0.1:7400'", ConfigErrorKind::Invalid, "need the same key"),
+    ] {
+        assert_eq!(ClusterConfig::parse(text).unwrap_err().kind(), kind, "{text}");
+        for error in read_in_every_way(text).map(Result::unwrap_err) {
+            assert!(error.contains(expected), "{text}: {error}");
+        }
+    }
+    assert_parse_error("port = 8080\n[hovercraft]\nmode = 'rfat'", "line 3");
 }
 
 fn assert_parse_error(text: &str, expected: &str) {

@@ -2,7 +2,7 @@
 
 use toml::{Table, Value};
 
-use super::error::ConfigError;
+use super::error::Problem;
 use super::schema::Section;
 
 /// The fields that only earlier versions had. `snapshots` was a whole section.
@@ -18,14 +18,14 @@ const REMOVED: &str = "
 
 /// Checks that `schema` has every field of `file`. The error lists all fields that only earlier
 /// versions had, or else names the first unknown field.
-pub(super) fn check(file: &Table, schema: &[Section]) -> Result<(), ConfigError> {
+pub(super) fn check(file: &Table, schema: &[Section]) -> Result<(), Problem> {
     let has = |path: &str| match path.split_once('.') {
         None => file.contains_key(path),
         Some((section, name)) => tables(file, section).iter().any(|(_, table)| table.contains_key(name)),
     };
     let removed: Vec<String> = REMOVED.split_whitespace().filter(|path| has(path)).map(str::to_owned).collect();
     if !removed.is_empty() {
-        return Err(ConfigError::RemovedKeys(removed));
+        return Err(Problem::RemovedKeys(removed));
     }
     for section in schema {
         let mut known: Vec<&str> = section.field_names().collect();
@@ -37,11 +37,7 @@ pub(super) fn check(file: &Table, schema: &[Section]) -> Result<(), ConfigError>
             if let Some(name) = table.keys().find(|name| !known.contains(&name.as_str())) {
                 let nearest = known.iter().min_by_key(|candidate| distance(name, candidate));
                 let nearest = nearest.filter(|candidate| is_near(name, candidate)).map(ToString::to_string);
-                return Err(ConfigError::UnknownKey {
-                    key: format!("{prefix}{name}"),
-                    nearest,
-                    known: known.join(", "),
-                });
+                return Err(Problem::UnknownKey { key: format!("{prefix}{name}"), nearest, known: known.join(", ") });
             }
         }
     }

@@ -10,7 +10,7 @@ use std::ops::RangeInclusive;
 
 use toml::Value;
 
-use super::error::ConfigError;
+use super::error::Problem;
 
 /// Declares a table of the configuration file as a struct.
 ///
@@ -24,10 +24,13 @@ use super::error::ConfigError;
 ///
 /// The doc comment of a field is its help for operators. A block after `with` adds members that are
 /// not fields of this table, such as nested tables.
+///
+/// `via Name` also declares a private twin of the struct that serde fills directly, for a section whose
+/// own `Deserialize` does more than that.
 macro_rules! section {
     (
         $(#[$attribute:meta])*
-        $visibility:vis struct $Section:ident as $this:ident {
+        $visibility:vis struct $Section:ident as $this:ident $(via $Twin:ident)? {
             $(
                 $(#[doc = $help:literal])+
                 $field_visibility:vis $name:ident: $Type:ty = $default:expr
@@ -38,12 +41,19 @@ macro_rules! section {
             $($(#[$member_attribute:meta])* pub $member:ident: $Member:ty = $member_default:expr;)*
         })?
     ) => {
-        $(#[$attribute])*
         #[derive(Clone, PartialEq, Debug, serde::Serialize, serde::Deserialize)]
+        $(#[$attribute])*
         #[serde(default, deny_unknown_fields)]
         $visibility struct $Section {
             $($(#[doc = $help])+ $(#[serde(deserialize_with = $read)])? $field_visibility $name: $Type,)*
             $($($(#[$member_attribute])* pub $member: $Member,)*)?
+        }
+
+        $crate::schema::twin! {
+            [$($Twin)?] $Section {
+                $($(#[serde(deserialize_with = $read)])? $name: $Type,)*
+                $($($(#[$member_attribute])* $member: $Member,)*)?
+            }
         }
 
         impl Default for $Section {
@@ -66,6 +76,33 @@ macro_rules! section {
     };
 }
 pub(super) use section;
+
+/// Declares the twin of a [`section!`], if it has one.
+macro_rules! twin {
+    ([] $($section:tt)*) => {};
+    ([$Twin:ident] $Section:ident { $($(#[$attribute:meta])* $name:ident: $Type:ty,)* }) => {
+        /// The fields as they are written, before any check.
+        #[derive(serde::Deserialize)]
+        #[serde(default, deny_unknown_fields)]
+        pub(crate) struct $Twin {
+            $($(#[$attribute])* $name: $Type,)*
+        }
+
+        impl Default for $Twin {
+            fn default() -> Self {
+                let $Section { $($name),* } = $Section::default();
+                Self { $($name),* }
+            }
+        }
+
+        impl $Twin {
+            fn into_section(self) -> $Section {
+                $Section { $($name: self.$name),* }
+            }
+        }
+    };
+}
+pub(super) use twin;
 
 /// The description of one field of the configuration file.
 pub(super) struct Field {
@@ -139,7 +176,7 @@ impl Section {
     }
 
     /// Returns an error for the first number that is outside its range.
-    pub(super) fn check_ranges(&self) -> Result<(), ConfigError> {
+    pub(super) fn check_ranges(&self) -> Result<(), Problem> {
         for field in &self.fields {
             if let (Some(value), Some(range)) = (field.violation.clone(), field.range.clone()) {
                 let path = match (self.name, self.index) {
@@ -147,7 +184,7 @@ impl Section {
                     (name, None) => format!("{name}.{}", field.name),
                     (name, Some(index)) => format!("{name}[{index}].{}", field.name),
                 };
-                return Err(ConfigError::OutOfRange { field: path, value, range, help: field.help() });
+                return Err(Problem::OutOfRange { field: path, value, range, help: field.help() });
             }
         }
         Ok(())

@@ -47,7 +47,7 @@ fn changed(section: &Section, field: &Field, value: Value) -> Result<ClusterConf
 fn choices(section: &Section, field: &Field) -> Option<String> {
     section.value(field, &defaults(section))?.as_str()?;
     let error = changed(section, field, "?".into()).err()?.to_string();
-    let (_, expected) = error.lines().next()?.split_once("unknown variant `?`, expected")?;
+    let (_, expected) = error.lines().find_map(|line| line.split_once("unknown variant `?`, expected"))?;
     Some(expected.split('`').skip(1).step_by(2).map(|name| format!("`\"{name}\"`")).collect::<Vec<_>>().join(", "))
 }
 
@@ -95,14 +95,14 @@ fn the_page_of_the_configuration_is_current() {
 }
 
 #[test]
-fn the_file_has_at_most_66_fields_and_a_written_one_explains_15() {
+fn the_file_has_at_most_67_fields_and_a_written_one_explains_15() {
     let text = ClusterConfig::default().to_toml();
     let (mut all, mut common) = (0, 0);
     for_each_field(|_, field, path| {
         (all, common) = (all + 1, common + usize::from(field.is_common));
         assert!(!field.is_common || text.contains(field.help[0]), "{path}:\n{text}");
     });
-    assert!(all <= 66 && common == 15, "{all} fields, of which {common} are common");
+    assert!(all <= 67 && common == 15, "{all} fields, of which {common} are common");
     assert!(!text.contains("tick_ms"), "a rare field with its default is left out:\n{text}");
 }
 
@@ -112,10 +112,7 @@ fn each_number_is_accepted_at_its_bounds_and_refused_one_past_them() {
     for_each_field(|section, field, path| {
         let Some((min, max)) = field.range.as_ref().and_then(|range| range.split_once(" to ")) else { return };
         let [min, max] = [min, max].map(|bound| bound.parse::<i64>().unwrap());
-        let error = |number: i64| match changed(section, field, number.into()) {
-            Ok(config) => config.validate().err().map(|error| error.to_string()),
-            Err(error) => Some(error.to_string()),
-        };
+        let error = |number: i64| changed(section, field, number.into()).err().map(|error| error.to_string());
         assert_eq!((error(min), error(max)), (None, None), "{path}");
         assert!(error(min - 1).is_some() && error(max + 1).is_some_and(|error| error.contains(field.name)), "{path}");
         checked += 1;
