@@ -60,7 +60,7 @@ fn main() -> Result<(), Box<dyn Error>> {
 
 fn run(config: &ClusterConfig) -> Result<(), Box<dyn Error>> {
     let mut nodes = (1..=3)
-        .map(|id| hovercraft::start(config, NodeId(id), "counter", Counter::default()))
+        .map(|id| hovercraft::Node::spawn(config, NodeId(id), "counter", Counter::default))
         .collect::<Result<Vec<_>, _>>()?;
     hovercraft::init(config, Duration::from_secs(10))?;
 

@@ -117,7 +117,7 @@ impl Engine for SimulatedEngine {
             check_growth(files, path, HEADER_LEN as u64 + bytes)?;
         } else if files.space(path).is_some_and(|space| space.available < space.floor() / 2 + bytes) {
             // The other half of the floor stands for the working space of a merge.
-            return Err(StorageError::Full("there is no space for the tables".to_owned()));
+            return Err(StorageError::Full("there is no space for the tables".into()));
         }
         let mut hasher = crc32fast::Hasher::new_with_initial(*sum);
         hasher.update(&batch.encoded);
@@ -129,7 +129,7 @@ impl Engine for SimulatedEngine {
         };
         append().map_err(io_error)?;
         // The header is visible by now, so the commit must not be repeated.
-        file.sync_data().map_err(|error| StorageError::Io(error.to_string()))?;
+        file.sync_data().map_err(|error| StorageError::Io(error.to_string().into()))?;
         (*len, *sum) = next;
         *self.contents.lock().expect("no panic holds the lock") = Arc::new(batch.contents);
         Ok(())

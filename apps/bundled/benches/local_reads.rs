@@ -7,7 +7,7 @@
 
 use std::error::Error;
 use std::time::{Duration, Instant};
-use std::{env, fs, thread};
+use std::{env, fs};
 
 use hdrhistogram::Histogram;
 use hovercraft::{CallError, Class, Client, Context, NodeId, QueryContext, Service, Table};
@@ -72,7 +72,7 @@ fn main() -> Result<(), Box<dyn Error>> {
 }
 
 fn compare(config: &ClusterConfig) -> Result<(), Box<dyn Error>> {
-    let start = |id| hovercraft::start(config, NodeId(id), "store", Store::default());
+    let start = |id| hovercraft::Node::spawn(config, NodeId(id), "store", Store::default);
     let nodes = [start(1)?, start(2)?, start(3)?];
     hovercraft::init(config, Duration::from_secs(10))?;
 
@@ -82,14 +82,12 @@ fn compare(config: &ClusterConfig) -> Result<(), Box<dyn Error>> {
     }
     let node = &nodes[0];
     let position = client.position();
-    while !node.caught_up() {
-        thread::yield_now();
-    }
+    node.blocking_ready()?;
 
     let mut local = Histogram::new(3)?;
     let mut linearizable = Histogram::new(3)?;
     for _ in 0..ROUNDS {
-        measure(&mut local, |request| node.blocking_read_stale_after::<Store>(position, request))?;
+        measure(&mut local, |request| node.blocking_read_stale_after(position, request))?;
         measure(&mut linearizable, |request| client.call(request))?;
     }
 

@@ -60,8 +60,9 @@ fn main() -> Result<(), Box<dyn Error>> {
 }
 
 fn run(config: &ClusterConfig, megabytes: u64) -> Result<(), Box<dyn Error>> {
-    let nodes =
-        (1..=3).map(|id| hovercraft::start(config, NodeId(id), "kv", Kv::default())).collect::<Result<Vec<_>, _>>()?;
+    let nodes = (1..=3)
+        .map(|id| hovercraft::Node::spawn(config, NodeId(id), "kv", Kv::default))
+        .collect::<Result<Vec<_>, _>>()?;
     hovercraft::init(config, Duration::from_secs(10))?;
     let mut client = PipelinedClient::<Bytes>::connect(&config.client_options())?;
     let mut operator = Operator::connect(&config.client_options())?;

@@ -60,7 +60,7 @@ fn main() -> Result<(), Box<dyn Error>> {
 /// makes the request for a key.
 fn measure<
     Kind,
-    S: IntoStateMachine<Kind> + Default,
+    S: IntoStateMachine<Kind> + Default + 'static,
     I: Interface<Reply: Send> + 'static,
     R: Borrow<I::Request> + 'static,
 >(
@@ -76,7 +76,7 @@ fn measure<
     keys::create_cluster(&key)?;
     (config.key_file, config.runtime_dir) = (Some(key), Some(directory.clone()));
     let nodes: Result<Vec<_>, _> =
-        (1..=3).map(|id| hovercraft::start(&config, NodeId(id), name, S::default())).collect();
+        (1..=3).map(|id| hovercraft::Node::spawn(&config, NodeId(id), name, S::default)).collect();
     let rates = nodes.map_err(Box::from).and_then(|_nodes| median_rates::<I, R>(&config, set, tasks));
     fs::remove_dir_all(&directory)?;
     let [with, without] = rates?;

@@ -4,7 +4,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use std::path::PathBuf;
 
 use hovercraft::config::{Durability, FanOut, LocalPorts, ReplierChoice};
-use hovercraft::node::RunningNode;
+use hovercraft::node::{Node, NodeErrorKind};
 use hovercraft::rand::Rng;
 use hovercraft::service::{AgreedClock, decode, encode};
 use hovercraft::{CallError, Client, ClusterConfig, Context, NodeId, QueryContext, Service, UnixTime, simulator};
@@ -204,7 +204,7 @@ fn transfers_keep_the_sum_under_faults() {
 /// Three durable nodes in this process.
 struct Cluster {
     config: ClusterConfig,
-    nodes: Vec<RunningNode>,
+    nodes: Vec<Node<Database>>,
     directory: PathBuf,
     has_begun: bool,
 }
@@ -225,7 +225,7 @@ impl Cluster {
     }
 
     fn start(&mut self, ids: impl IntoIterator<Item = u16>) {
-        let start = |id| hovercraft::start(&self.config, NodeId(id), &name(), Database::default()).unwrap();
+        let start = |id| Node::spawn(&self.config, NodeId(id), &name(), Database::default).unwrap();
         self.nodes.extend(ids.into_iter().map(start));
         if !std::mem::replace(&mut self.has_begun, true) {
             hovercraft::init(&self.config, std::time::Duration::from_secs(60)).unwrap();
@@ -306,9 +306,9 @@ fn a_node_with_another_sqlite_is_refused() {
     assert!(name().starts_with(&format!("sqlite-{}-", rusqlite::version())));
     let other = "sqlite-3.0.0-00000000";
     let assert_refused = |cluster: &Cluster, id| {
-        let started = hovercraft::start(&cluster.config, NodeId(id), other, Database::default());
-        let error = started.map_or_else(Into::into, |node| node.wait().expect_err("it ran"));
-        assert!(error.is_incompatible() && error.to_string().contains(&name()), "{error}");
+        let started = Node::spawn(&cluster.config, NodeId(id), other, Database::default);
+        let error = started.and_then(|node| node.blocking_stopped()).expect_err("it ran");
+        assert!(error.kind() == NodeErrorKind::Incompatible && error.to_string().contains(&name()), "{error}");
     };
     let mut cluster = Cluster::new("versions");
     cluster.start(1..=3);

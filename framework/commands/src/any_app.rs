@@ -6,11 +6,10 @@ use bytes::Bytes;
 use history::subject::Subject;
 use hovercraft_config::ClientOptions;
 use hovercraft_config::ClusterConfig;
-use hovercraft_control::node::{self, RunningNode, StoredState, TrialService};
+use hovercraft_control::node::{ServiceFactory, StoredState, TrialService};
 use hovercraft_core::service::schema::Schema;
 use hovercraft_core::service::{ClientHello, Descriptor, Message};
 use hovercraft_core::{Class, NodeId, StateMachine};
-use hovercraft_runtime::node::StartError;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 use serde::de::DeserializeOwned;
@@ -51,13 +50,6 @@ pub struct CounterRequests {
     /// reply holds no value.
     pub value: fn(&Bytes) -> Option<i128>,
 }
-
-/// Starts a node with a new copy of the service.
-pub(crate) type Start = Box<dyn Fn(&ClusterConfig, NodeId) -> Result<RunningNode, StartError> + Send + Sync>;
-
-/// Creates an instance of the service with its resources, as a starting node does. It is used to
-/// test whether stored state loads.
-pub(crate) type NewTrial = Box<dyn Fn(&ClusterConfig) -> Result<TrialService, String> + Send + Sync>;
 
 /// Converts between the text that clients use and the bytes that nodes exchange. An error is a
 /// sentence that says what is wrong with the input.
@@ -141,11 +133,10 @@ pub struct AnyApp {
     pub candidate: Option<Candidate>,
     show_request: fn(&[u8]) -> Option<String>,
     client_hello: fn() -> Result<ClientHello, String>,
-    pub(crate) start: Start,
-    new_trial: NewTrial,
-    /// Starts a node that records all writes to its service, so that `demo` can check them
-    /// afterwards. `None` if `demo` needs no such nodes.
-    pub(crate) start_recording: Option<Start>,
+    pub(crate) factory: ServiceFactory,
+    /// Creates a service that records all its writes, so that `demo` can check them afterwards. `None`
+    /// if `demo` does not need that.
+    pub(crate) recording_factory: Option<ServiceFactory>,
 }
 
 impl AnyApp {
@@ -155,8 +146,6 @@ impl AnyApp {
         name: &str,
         create: impl Fn(&ClusterConfig) -> Result<S, String> + Send + Sync + 'static,
     ) -> Self {
-        let create = Arc::new(create);
-        let (create_trial, node_name) = (Arc::clone(&create), name.to_owned());
         Self {
             name: name.to_owned(),
             about: String::new(),
@@ -180,11 +169,8 @@ impl AnyApp {
             candidate: None,
             show_request: S::show_request,
             client_hello: <S as Runnable<K>>::client_hello,
-            start: Box::new(move |config, node| {
-                node::start(config, node, &node_name, create(config).map_err(StartError::Service)?)
-            }),
-            new_trial: Box::new(move |config| create_trial(config).map(TrialService::new)),
-            start_recording: None,
+            factory: ServiceFactory::fallible(create),
+            recording_factory: None,
         }
     }
 
@@ -202,14 +188,12 @@ impl AnyApp {
             (class::<K, S>(&request), request)
         });
         self.requests = Some(Arc::clone(&draw));
-        let has_own_load = self.checked.is_some() && self.start_recording.is_none();
+        let has_own_load = self.checked.is_some() && self.recording_factory.is_none();
         if has_own_load {
             return;
         }
-        let (name, new_recorded) = (self.name.clone(), Arc::clone(&new));
-        self.start_recording = Some(Box::new(move |config, node| {
-            node::start(config, node, &name, Recorded::new(new_recorded().into_state_machine()))
-        }));
+        let new_recorded = Arc::clone(&new);
+        self.recording_factory = Some(ServiceFactory::new(move || Recorded::new(new_recorded().into_state_machine())));
         self.checked = Some(Box::new(move |_| {
             let new = Arc::clone(&new);
             let replica = move || Replica::new(new().into_state_machine());
@@ -261,7 +245,7 @@ impl AnyApp {
     /// Sets the workload that the `demo` command runs against the cluster. This workload verifies
     /// the replies itself, so the nodes need not record their writes for verification.
     pub fn set_checked(&mut self, new: NewCheckedLoad) {
-        (self.checked, self.start_recording) = (Some(new), None);
+        (self.checked, self.recording_factory) = (Some(new), None);
     }
 
     /// Replaces the function `create` that [`new`](Self::new) was given.
@@ -269,8 +253,7 @@ impl AnyApp {
         &mut self,
         create: impl Fn(&ClusterConfig) -> Result<S, String> + Send + Sync + 'static,
     ) {
-        let Self { start, new_trial, .. } = Self::new(&self.name, create);
-        (self.start, self.new_trial) = (start, new_trial);
+        self.factory = ServiceFactory::fallible(create);
     }
 
     /// Returns the first of `apps` that can load `state`, the stored state of `node`. Also returns
@@ -293,7 +276,9 @@ impl AnyApp {
             (app.configure)(&mut config);
             // A service that asks for the keys must not create them.
             config.insecure |= !matches!(config.key_source().peek(), Ok(Some(_)));
-            match (app.new_trial)(&config).and_then(|service| state.try_with(&config, node, &app.name, service)) {
+            match TrialService::new(&app.factory, &config)
+                .and_then(|service| state.try_with(&config, node, &app.name, service))
+            {
                 Ok(own) => return Ok((app, own)),
                 Err(error) => _ = first_error.get_or_insert(format!("service {}: {error}", app.name)),
             }

@@ -73,7 +73,7 @@ fn main() -> Result<()> {
 
 fn compare(directory: &Path, millions: usize) -> Result<()> {
     let aged_config = configure(&directory.join("aged"))?;
-    let _aged_node = hovercraft::start(&aged_config, NODE, "outbox", Outbox::default())?;
+    let _aged_node = hovercraft::Node::spawn(&aged_config, NODE, "outbox", Outbox::default)?;
     let mut aged = fill(&aged_config)?;
     for million in 1..=millions {
         let pages = 1_000_000_usize.div_ceil(PAGE_EVENTS_MAX);
@@ -81,7 +81,7 @@ fn compare(directory: &Path, millions: usize) -> Result<()> {
     }
 
     let new_config = configure(&directory.join("new"))?;
-    let _new_node = hovercraft::start(&new_config, NODE, "outbox", Outbox::default())?;
+    let _new_node = hovercraft::Node::spawn(&new_config, NODE, "outbox", Outbox::default)?;
     let mut new = fill(&new_config)?;
     let mut aged_time = Duration::ZERO;
     let mut new_time = Duration::ZERO;

@@ -276,7 +276,7 @@ fn configure() -> Result<ClusterConfig, Box<dyn Error>> {
 
 /// Counts to 1000 in a cluster, and stops the leader on the way.
 fn count(config: &ClusterConfig) -> Result<(), Box<dyn Error>> {
-    let start = |id| hovercraft::start(config, NodeId(id), "counter", Counter::default());
+    let start = |id| hovercraft::Node::spawn(config, NodeId(id), "counter", Counter::default);
     let mut nodes = vec![start(1)?, start(2)?, start(3)?];
     hovercraft::init(config, Duration::from_secs(10))?;
     let mut client = Client::<Counter>::connect(&config.client_options())?;

@@ -57,7 +57,7 @@
 //! # }
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! let config = ClusterConfig::default();
-//! let start = |id| hovercraft::start(&config, NodeId(id), "counter", Counter::default());
+//! let start = |id| hovercraft::Node::spawn(&config, NodeId(id), "counter", Counter::default);
 //! let nodes = [start(1)?, start(2)?, start(3)?];
 //! hovercraft::init(&config, std::time::Duration::from_secs(10))?; // only for a new cluster
 //!
@@ -164,4 +164,4 @@ pub use hovercraft_core::table::{MigratingTable, Table};
 #[doc(inline)]
 pub use hovercraft_core::{Class, ClientId, Context, Instant, NodeId, QueryContext, Service, SessionEnd, UnixTime};
 #[doc(inline)]
-pub use node::{init, start};
+pub use node::{Node, NodeError, init};

@@ -7,7 +7,7 @@ use thiserror::Error;
 use crate::id::LogIndex;
 use crate::service::Incompatibility;
 use crate::session::SnapshotError;
-use crate::storage::StorageError;
+use crate::storage::{StorageError, wrapped_open_files};
 
 /// Reason why a snapshot cannot be restored.
 ///
@@ -88,6 +88,8 @@ pub(crate) fn array<const LEN: usize>(from: &mut dyn Read) -> Result<[u8; LEN], 
 pub(crate) fn read_error(error: &io::Error) -> RestoreError {
     if error.kind() == io::ErrorKind::UnexpectedEof {
         SnapshotError::Truncated.into()
+    } else if let Some(open_files) = wrapped_open_files(error) {
+        open_files.clone().into()
     } else {
         RestoreError::Read(error.to_string())
     }

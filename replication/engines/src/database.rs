@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use hovercraft_config::trusted;
 use hovercraft_core::file_system::Database;
-use hovercraft_core::storage::{StorageError, io_error};
+use hovercraft_core::storage::{StorageError, io_error, io_error_in};
 use hovercraft_platform::entropy;
 use sled::{Config, Db};
 
@@ -89,8 +89,7 @@ impl Default for ScratchCopy {
 impl ScratchCopy {
     /// Copies the database at `path` into this scratch directory, and returns the path of the copy.
     fn fill(&self, path: &Path) -> Result<&Path, StorageError> {
-        let failed =
-            |error| StorageError::Io(format!("cannot copy {} to {}: {error}", path.display(), self.0.display()));
+        let failed = |error| io_error_in(format_args!("cannot copy {} to {}", path.display(), self.0.display()), error);
         copy_directory(path, &self.0).map(|()| &*self.0).map_err(failed)
     }
 }

@@ -139,7 +139,7 @@ pub(super) fn put(
     let record = &mut to[at..];
     let len = record.len() - RECORD_HEADER_LEN;
     let len = u32::try_from(len).map_err(|_| {
-        StorageError::Io(format!("a batch of {len} bytes exceeds the maximum length of a journal record"))
+        StorageError::Io(format!("a batch of {len} bytes exceeds the maximum length of a journal record").into())
     })?;
     record[CHECKED_OFFSET..CHECKED_OFFSET + 4].copy_from_slice(&len.to_be_bytes());
     let sum = checksum(record);

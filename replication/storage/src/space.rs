@@ -101,6 +101,8 @@ pub(crate) fn restore_ballast(files: &Files, path: &Path) {
 pub fn check_growth(files: &Files, directory: &Path, bytes: u64) -> Result<(), StorageError> {
     match files.space(directory).map_or(0, |space| space.missing_for(bytes)) {
         0 => Ok(()),
-        missing => Err(StorageError::Full(format!("{} needs at least {missing} more free bytes", directory.display()))),
+        missing => {
+            Err(StorageError::Full(format!("{} needs at least {missing} more free bytes", directory.display()).into()))
+        }
     }
 }

@@ -33,8 +33,7 @@ impl<T: Send + 'static> Task<T> {
         self.background.wait();
         self.result.try_recv().unwrap_or_else(|_| {
             Err(StorageError::Io(
-                "a thread that prepares or removes journal segments panicked; its message is on standard error"
-                    .to_owned(),
+                "a thread that prepares or removes journal segments panicked; its message is on standard error".into(),
             ))
         })
     }

@@ -10,7 +10,8 @@ use system_tests::{local_config, run, until};
 #[test]
 fn an_operator_chooses_the_state_if_no_majority_agrees() {
     let nodes = Nodes::new(local_config(3));
-    let start = |id| hovercraft::start(&nodes.config, id, "stamp", Stamp { own: id.0 as u8, state: 0 }).unwrap();
+    let start =
+        |id| hovercraft::Node::spawn(&nodes.config, id, "stamp", move || Stamp { own: id.0 as u8, state: 0 }).unwrap();
     let _running: Vec<_> = nodes.config.nodes.iter().map(|entry| start(entry.node())).collect();
     nodes.cluster(&["init"]).good();
     nodes.cluster(&["wait", "--timeout", "60"]).good();

@@ -261,7 +261,7 @@ fn changed_replies_stop_the_replay_until_an_operator_accepts_them() {
     (1..=3).for_each(|id| cluster.nodes.stop(id));
     let logs = [1, 2, 3].map(|id| cluster.failed_start(id, "forgotten"));
     for (id, log) in (1..).zip(logs) {
-        let (_, rest) = log.split_once("`--accept-changed-replies ").unwrap_or_else(|| panic!("{log}"));
+        let (_, rest) = log.split_once("`accept_changed_replies = ").unwrap_or_else(|| panic!("{log}"));
         let index = rest.split('`').next().expect("`split` returns a part");
         cluster.start(id, "forgotten", &["--accept-changed-replies", index]);
     }

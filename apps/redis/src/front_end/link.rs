@@ -494,6 +494,8 @@ mod tests {
     use hovercraft::service::{BoxError, Reply, StateMachine};
     use hovercraft::{Context, QueryContext};
 
+    use hovercraft_control::node::{OnFailure, ServiceFactory, Supervisor};
+
     use super::*;
     use crate::resp::{Command, Pipeline};
 
@@ -555,7 +557,8 @@ mod tests {
     fn parts_stay_in_the_link_while_the_client_is_held_back_and_follow_when_it_has_room() {
         let mut config = ClusterConfig::local(1, &LocalPorts::free(1).unwrap());
         (config.insecure, config.fan_out) = (true, FanOut::Unicast);
-        let _node = hovercraft_control::node::start(&config, config.nodes[0].node(), "mute", Mute).unwrap();
+        let mute = ServiceFactory::new(|| Mute);
+        let _node = Supervisor::spawn(&config, config.nodes[0].node(), "mute", mute, OnFailure::Stop).unwrap();
         hovercraft_control::node::init(&config, Duration::from_secs(60)).unwrap();
         let mut link = Link::open("default", None, &config.client_options(), Origin::default()).unwrap();
         let finish = |link: &mut Link| {

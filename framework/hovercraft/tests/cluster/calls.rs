@@ -5,7 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hovercraft::client::{CallErrorKind, ClientOptions, ConnectErrorKind, LastError, PipelinedClient};
 use hovercraft::config::{FanOut, Mode};
-use hovercraft::service::{BoxError, Interface, IntoStateMachine, encode, encoded_len};
+use hovercraft::service::{BoxError, Interface, encode, encoded_len};
 use hovercraft::testing::Harness;
 use hovercraft::{
     AsyncClient, Class, Client, ClusterConfig, Context, Executed, Position, QueryContext, Service, Table, UnixTime,
@@ -64,15 +64,15 @@ fn add(text: &str) -> Request {
     Request::Add(text.to_owned())
 }
 
-fn notes(nodes: usize) -> Cluster {
+fn notes(nodes: usize) -> Cluster<Notes> {
     let adapt = |config: &mut ClusterConfig| {
         config.fan_out = FanOut::Unicast;
         config.limits.reply_max = REPLY_MAX;
     };
-    Cluster::with_service(nodes, adapt, || Notes::default().into_state_machine())
+    Cluster::with_service(nodes, adapt, Notes::default)
 }
 
-fn client(cluster: &Cluster) -> Client<Notes> {
+fn client(cluster: &Cluster<Notes>) -> Client<Notes> {
     Client::connect(&cluster.options()).unwrap()
 }
 

@@ -89,7 +89,7 @@ fn heartbeats_do_not_wait_for_the_service() {
             config.threads = Threads::Two;
             config.timing.tolerate_stalls();
         },
-        || Ledger { gate: Some(Arc::clone(&gate)), ..Ledger::default() },
+        Ledger::behind(&gate),
     );
     let mut client = cluster.pipelined();
     client.submit(b"add a 1").unwrap();

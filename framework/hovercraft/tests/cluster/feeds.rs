@@ -8,7 +8,6 @@ use std::time::Duration;
 use hovercraft::client::ClientOptions;
 use hovercraft::config::FanOut;
 use hovercraft::feed::{AsyncConsumer, Batch, Consumer, Cursor, FeedError, Page, Start};
-use hovercraft::service::IntoStateMachine;
 use hovercraft::{AsyncClient, Class, Client, Context, Feed, QueryContext, Service};
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Builder;
@@ -70,15 +69,15 @@ fn page(reply: Reply) -> Option<Page<u64>> {
     }
 }
 
-fn start(nodes: usize) -> Cluster {
-    Cluster::with_service(nodes, |config| config.fan_out = FanOut::Unicast, || Numbers::default().into_state_machine())
+fn start(nodes: usize) -> Cluster<Numbers> {
+    Cluster::with_service(nodes, |config| config.fan_out = FanOut::Unicast, Numbers::default)
 }
 
-fn client(cluster: &Cluster) -> Client<Numbers> {
+fn client(cluster: &Cluster<Numbers>) -> Client<Numbers> {
     Client::connect(&cluster.options()).unwrap()
 }
 
-fn consumer(cluster: &Cluster, start: Start) -> Consumer<Numbers, u64> {
+fn consumer(cluster: &Cluster<Numbers>, start: Start) -> Consumer<Numbers, u64> {
     Consumer::new(client(cluster), start, Request::Events, page).poll_interval(POLL_INTERVAL)
 }
 

@@ -10,7 +10,6 @@ use bytes::Bytes;
 use hovercraft_config::ClientOptions;
 use hovercraft_config::{ClusterConfig, FanOut, GatewaySection, LocalPorts, RouterChoice, RouterSection, Threads};
 use hovercraft_control::admin;
-use hovercraft_control::node::RunningNode;
 use hovercraft_control::roles::{self, RoleStartError};
 use hovercraft_core::service::BoxError;
 use hovercraft_core::{Class, Context, Mode, NodeId, QueryContext, Reply, StateMachine};
@@ -148,8 +147,7 @@ fn a_router_spreads_requests_over_changing_workers() {
     let shares: Vec<u64> = counters.filter(|of| of.name == "applier.writes_applied").map(|of| of.value).collect();
     assert!(shares.iter().all(|share| *share > 0) && shares.iter().sum::<u64>() == 300, "{shares:?}");
     let stopped = cluster.nodes.pop().unwrap();
-    stopped.stop();
-    stopped.wait().unwrap();
+    stopped.blocking_shutdown().unwrap();
     cluster.until(|| admin::role_status(&options, router.address()).unwrap().value("router.workers") == 2);
     let left = admin::role_status(&options, router.address()).unwrap();
     assert_eq!((left.value("router.workers_left"), left.value("router.workers_evicted")), (1, 0));
@@ -276,7 +274,7 @@ fn roles_missing_in_the_configuration_are_reported() {
 }
 
 struct Cluster {
-    nodes: Vec<RunningNode>,
+    nodes: Vec<hovercraft::Node<Sum>>,
     config: ClusterConfig,
     directory: PathBuf,
     clock: Clock,
@@ -297,7 +295,7 @@ impl Cluster {
         config.runtime_dir = Some(directory.clone());
         adapt(&mut config, spare);
         let start = |id| {
-            hovercraft::start(&config, NodeId(id), "sum", Sum::default()).unwrap_or_else(|error| panic!("{error}"))
+            hovercraft::Node::spawn(&config, NodeId(id), "sum", Sum::default).unwrap_or_else(|error| panic!("{error}"))
         };
         let nodes = config.nodes.iter().map(|entry| start(entry.id)).collect();
         hovercraft::init(&config, Duration::from_secs(60)).unwrap();

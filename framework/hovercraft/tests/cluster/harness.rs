@@ -3,15 +3,17 @@
 use std::fmt::Debug;
 use std::fs;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use hovercraft::Node;
+use hovercraft::service::IntoStateMachine;
 use hovercraft_config::ClientOptions;
 use hovercraft_config::keys::create_cluster;
 use hovercraft_config::{ClusterConfig, FanOut, LocalPorts, Threads};
 use hovercraft_control::admin::{self, Operator, StatusError};
-use hovercraft_control::node::RunningNode;
 use hovercraft_core::NodeId;
 use hovercraft_core::node::StatusReport;
 use hovercraft_runtime::client::{CallError, CallErrorKind, Client, Executed, PipelinedClient};
@@ -22,10 +24,13 @@ use crate::ledger::Ledger;
 /// Limit after which a test fails instead of hanging. No test comes close to it.
 pub(crate) const GUARD: Duration = Duration::from_secs(120);
 
+type Spawn<S> = dyn Fn(&ClusterConfig, NodeId) -> Node<S> + Send + Sync;
+
 /// A cluster in this process. Dropping it stops its nodes.
-pub(crate) struct Cluster {
+pub(crate) struct Cluster<S = Ledger> {
     pub(crate) config: ClusterConfig,
-    pub(crate) nodes: Vec<Option<RunningNode>>,
+    pub(crate) nodes: Vec<Option<Node<S>>>,
+    spawn: Box<Spawn<S>>,
     _directory: TempDir,
     clock: Clock,
 }
@@ -43,12 +48,17 @@ impl Cluster {
         prerequisites::check("multicast", config(nodes).fan_out_works())?;
         Some(Self::start(nodes, adapt))
     }
+}
 
-    pub(crate) fn with_service<M: hovercraft_core::StateMachine>(
+impl<S> Cluster<S> {
+    pub(crate) fn with_service<Kind>(
         nodes: usize,
         adapt: impl FnOnce(&mut ClusterConfig),
-        service: impl Fn() -> M,
-    ) -> Self {
+        service: impl Fn() -> S + Send + Sync + 'static,
+    ) -> Self
+    where
+        S: IntoStateMachine<Kind>,
+    {
         let directory = TempDir::new();
         let mut config = config(nodes);
         config.threads = Threads::One;
@@ -58,20 +68,23 @@ impl Cluster {
         create_cluster(&key).unwrap();
         config.key_file = Some(key);
         adapt(&mut config);
-        let nodes = config.nodes.iter().map(|entry| {
-            Some(
-                hovercraft::start(&config, NodeId(entry.id), "ledger", service())
-                    .unwrap_or_else(|error| panic!("{error}")),
-            )
+
+        let service = Arc::new(service);
+        let spawn: Box<Spawn<S>> = Box::new(move |config, id| {
+            let service = Arc::clone(&service);
+            Node::spawn(config, id, "ledger", move || service()).unwrap()
         });
-        let nodes = nodes.collect();
+        let nodes = config.nodes.iter().map(|entry| Some(spawn(&config, entry.node()))).collect();
         hovercraft::init(&config, GUARD).unwrap();
-        Self { nodes, config, _directory: directory, clock: Clock::new() }
+        Self { nodes, config, spawn, _directory: directory, clock: Clock::new() }
     }
 
     pub(crate) fn restart(&mut self, node: usize) {
-        let id = NodeId(self.config.nodes[node].id);
-        self.nodes[node] = Some(hovercraft::start(&self.config, id, "ledger", Ledger::default()).unwrap());
+        self.nodes[node] = Some((self.spawn)(&self.config, self.config.nodes[node].node()));
+    }
+
+    pub(crate) fn node(&self, node: usize) -> &Node<S> {
+        self.nodes[node].as_ref().expect("the node is running")
     }
 
     pub(crate) fn options(&self) -> ClientOptions {
@@ -139,8 +152,8 @@ impl Cluster {
 
     pub(crate) fn stop(&mut self, node: usize) {
         let node = self.nodes[node].take().expect("the node is running");
-        node.stop();
-        node.wait().unwrap();
+        node.blocking_shutdown().unwrap();
+        assert!(node.last_error().is_none(), "a restart has hidden a failure: {:?}", node.last_error());
     }
 
     pub(crate) fn until(&self, mut condition: impl FnMut() -> bool) {

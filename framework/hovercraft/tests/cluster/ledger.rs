@@ -16,6 +16,14 @@ pub(crate) struct Ledger {
     pub(crate) gate: Option<Arc<Gate>>,
 }
 
+impl Ledger {
+    /// Returns a factory of ledgers whose `wait` requests block at `gate`.
+    pub(crate) fn behind(gate: &Arc<Gate>) -> impl Fn() -> Self + use<> {
+        let gate = Arc::clone(gate);
+        move || Self { gate: Some(Arc::clone(&gate)), ..Self::default() }
+    }
+}
+
 impl StateMachine for Ledger {
     fn classify(request: &[u8]) -> Class {
         if request.starts_with(b"get ") { Class::Read } else { Class::Write }

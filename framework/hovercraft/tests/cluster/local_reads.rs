@@ -4,9 +4,9 @@ use std::io::{Read, Write};
 use std::net::{Ipv4Addr, TcpStream};
 
 use bytes::Bytes;
+use hovercraft::Node;
 use hovercraft_config::{ClusterConfig, Durability, FanOut, Threads};
 use hovercraft_control::admin::Operator;
-use hovercraft_control::node::RunningNode;
 use hovercraft_core::admin::AdminCommand;
 use hovercraft_core::service::{Bytewise, Parallel};
 use hovercraft_core::{ClusterId, Mode, Position};
@@ -27,11 +27,11 @@ fn every_node_reads_a_clients_writes_without_an_entry_or_a_request() {
         // Requests about `a` are long, so they run on workers.
         let parallel = Cluster::with_service(3, adapt, Parallel::<Ledger, Bytewise>::default);
         read_your_writes(&parallel);
-        parallel.until(|| node(&parallel, 0).blocking_metrics().contains(",name=\"a\",partition=\"1\"} 20\n"));
+        parallel.until(|| parallel.node(0).blocking_metrics().contains(",name=\"a\",partition=\"1\"} 20\n"));
     }
 }
 
-fn read_your_writes(cluster: &Cluster) {
+fn read_your_writes<S>(cluster: &Cluster<S>) {
     until_readable(cluster);
     let mut client = cluster.client();
     for expected in 1..=20 {
@@ -105,20 +105,20 @@ fn a_node_without_a_majority_answers_and_times_out_by_itself() {
 #[cfg(not(loom))]
 #[test]
 fn concurrent_tasks_read_and_dropped_reads_free_their_slots() {
-    use std::sync::Arc;
     use std::task::{Context, Waker};
 
     use hovercraft_core::node::LOCAL_READS_MAX;
 
-    let mut cluster = Cluster::start(1, |config| (config.fan_out, config.threads) = (FanOut::Unicast, Threads::Two));
+    let cluster = Cluster::start(1, |config| (config.fan_out, config.threads) = (FanOut::Unicast, Threads::Two));
     until_readable(&cluster);
     let mut client = cluster.client();
     client.call(b"add a 1").unwrap();
     let position = client.position();
     let unreached = Position::new(position.cluster(), u64::MAX);
 
+    let node = cluster.node(0).with_interface::<Bytes>();
     for _ in 0..LOCAL_READS_MAX {
-        let mut waiting = Box::pin(node(&cluster, 0).read_stale_after::<Bytes>(unreached, b"get a"));
+        let mut waiting = Box::pin(node.read_stale_after(unreached, b"get a"));
         assert!(waiting.as_mut().poll(&mut Context::from_waker(Waker::noop())).is_pending());
         // Once this has returned, the core has the read before it.
         assert_eq!(number(read(&cluster, 0, position, b"get a")), 1);
@@ -126,11 +126,10 @@ fn concurrent_tasks_read_and_dropped_reads_free_their_slots() {
     assert_eq!(counter(&cluster.status(0), "node.local_reads_refused_full"), 0);
 
     drop(client);
-    let node = Arc::new(cluster.nodes[0].take().unwrap());
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).build().unwrap();
     let spawn = |_| {
-        let node = Arc::clone(&node);
-        runtime.spawn(async move { node.read_stale::<Bytes>(b"get a").await })
+        let node = node.clone();
+        runtime.spawn(async move { node.read_stale(b"get a").await })
     };
     let tasks: Vec<_> = (0..500).map(spawn).collect();
     for task in tasks {
@@ -159,13 +158,13 @@ fn the_metrics_of_a_service_survive_a_restart_from_a_snapshot() {
 
     let labels = format!("group=\"{}\",node=\"1\"", cluster.config.group);
     let sample = format!("\nledger_number{{{labels},name=\"a\"}} 7\n");
-    cluster.until(|| node(&cluster, 0).blocking_metrics().contains(&sample));
-    cluster.until(|| scrape(node(&cluster, 0)).contains(&sample));
+    cluster.until(|| cluster.node(0).blocking_metrics().contains(&sample));
+    cluster.until(|| scrape(cluster.node(0)).contains(&sample));
     assert!(counter(&cluster.status(0), "snapshot_store.snapshots_installed") > 0);
 
     client.call(b"add panic 1").unwrap();
     cluster.until(|| {
-        let text = scrape(node(&cluster, 0));
+        let text = scrape(cluster.node(0));
         text.contains("# The service's metrics are missing: the service panicked in `metrics`")
             && text.contains(&format!("\nhovercraft_service_metrics_up{{{labels}}} 0\n"))
             && text.contains("\nhovercraft_node_term{")
@@ -181,25 +180,21 @@ fn a_node_that_is_no_member_yet_refuses_reads_and_reports_that_it_is_not_ready()
     cluster.restart(0);
 
     assert_eq!(failure(read(&cluster, 0, Position::default(), b"get a")), (CallErrorKind::Unavailable, Executed::No));
-    let metrics = node(&cluster, 0).blocking_metrics();
+    let metrics = cluster.node(0).blocking_metrics();
     let unready = format!("hovercraft_node_is_ready{{group=\"{}\",node=\"1\"}} 0\n", cluster.config.group);
     assert!(metrics.contains(&unready), "{metrics}");
 }
 
-fn node(cluster: &Cluster, at: usize) -> &RunningNode {
-    cluster.nodes[at].as_ref().expect("the node is running")
+fn read<S>(cluster: &Cluster<S>, at: usize, after: Position, request: &[u8]) -> Result<Bytes, CallError> {
+    cluster.node(at).with_interface::<Bytes>().blocking_read_stale_after(after, request)
 }
 
-fn read(cluster: &Cluster, at: usize, after: Position, request: &[u8]) -> Result<Bytes, CallError> {
-    node(cluster, at).blocking_read_stale_after::<Bytes>(after, request)
-}
-
-fn until_readable(cluster: &Cluster) {
+fn until_readable<S>(cluster: &Cluster<S>) {
     cluster.until(|| (0..cluster.nodes.len()).all(|at| read(cluster, at, Position::default(), b"get a").is_ok()));
 }
 
 /// Returns the response of the node's own endpoint, which needs no token from this user.
-fn scrape(node: &RunningNode) -> String {
+fn scrape(node: &Node<Ledger>) -> String {
     let mut stream = TcpStream::connect(node.metrics_address().unwrap()).unwrap();
     stream.write_all(b"GET /metrics HTTP/1.1\r\n\r\n").unwrap();
     let mut response = String::new();

@@ -12,6 +12,7 @@ mod local_reads;
 mod requests;
 mod restarts;
 mod start_errors;
+mod supervision;
 #[cfg(not(loom))]
 mod tasks;
 mod testing;

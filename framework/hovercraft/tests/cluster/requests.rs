@@ -1,15 +1,16 @@
 //! Execution of requests: exactly once, long ones, invalid ones, and panics of the service.
 
 use std::net::UdpSocket;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use hovercraft::node::NodeErrorKind;
 use hovercraft_config::ClientOptions;
 use hovercraft_config::{FanOut, Threads};
 use hovercraft_control::admin::Operator;
 use hovercraft_core::{Mode, Position};
 use hovercraft_runtime::client::{CallErrorKind, Class, Client, Executed};
-use hovercraft_runtime::node::NodeError;
 
 use crate::harness::{Cluster, GUARD, counter, failure, number};
 use crate::ledger::Ledger;
@@ -226,19 +227,19 @@ fn the_group_continues_when_the_entry_on_which_the_service_panics_is_skipped() {
 }
 
 #[test]
-fn a_panic_in_apply_stops_a_node_without_a_group() {
-    let mut cluster = Cluster::start(1, |config| {
+fn a_panic_in_apply_restarts_a_node_without_a_group() {
+    let cluster = Cluster::start(1, |config| {
         config.mode = Mode::Unreplicated;
         config.fan_out = FanOut::Unicast;
     });
     let mut client = cluster.pipelined();
     client.submit(b"panic now").unwrap();
-    while !cluster.nodes[0].as_ref().is_some_and(|node| node.is_finished()) {
+    while cluster.node(0).restarts() == 0 {
         assert_eq!(client.wait(Duration::from_millis(10)).unwrap(), []);
         cluster.guard();
     }
-    let error = cluster.nodes[0].take().unwrap().wait().unwrap_err();
-    assert!(matches!(error, NodeError::Apply(_)), "{error}");
+    let error = cluster.node(0).last_error().unwrap();
+    assert_eq!(error.kind(), NodeErrorKind::Service, "{error}");
     assert!(error.to_string().contains("panic now"), "{error}");
 }
 
@@ -253,9 +254,9 @@ fn a_panic_in_query_becomes_an_error_reply() {
 #[test]
 fn a_replica_whose_state_differs_is_repaired() {
     for threads in [Threads::One, Threads::Two] {
-        let started = std::cell::Cell::new(0);
-        let service = || {
-            let is_first = started.replace(started.get() + 1) == 0;
+        let has_started = AtomicBool::new(false);
+        let service = move || {
+            let is_first = !has_started.swap(true, Ordering::Relaxed);
             Ledger { numbers: [(Bytes::from("b"), u64::from(is_first))].into(), ..Ledger::default() }
         };
         let cluster = Cluster::with_service(3, |config| config.threads = threads, service);

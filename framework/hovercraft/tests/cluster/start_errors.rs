@@ -3,12 +3,11 @@
 use std::net::UdpSocket;
 use std::time::Duration;
 
+use hovercraft::node::NodeErrorKind;
 use hovercraft_config::ClientOptions;
-use hovercraft_config::bind::BindError;
 use hovercraft_config::{ClusterConfig, Durability, FanOut};
 use hovercraft_control::admin::{self, StatusError};
 use hovercraft_core::{Mode, NodeId};
-use hovercraft_runtime::node::StartError;
 
 use crate::harness::{Cluster, TempDir, config};
 use crate::ledger::Ledger;
@@ -20,15 +19,15 @@ fn a_port_in_use_is_reported_with_its_key() {
     let config = ClusterConfig { fan_out: FanOut::Unicast, ..config };
     let directory = TempDir::new();
     let config = ClusterConfig { runtime_dir: Some(directory.0.clone()), ..config };
-    let error = hovercraft::start(&config, NodeId(1), "ledger", Ledger::default()).unwrap_err();
+    let error = hovercraft::Node::spawn(&config, NodeId(1), "ledger", Ledger::default).unwrap_err();
     let message = error.to_string();
     assert!(message.contains("`peers`") && message.contains(&config.nodes[0].peers.port().to_string()), "{message}");
     // The node starts once the port is free.
     drop(taken);
-    let node = hovercraft::start(&config, NodeId(1), "ledger", Ledger::default()).unwrap();
+    let node = hovercraft::Node::spawn(&config, NodeId(1), "ledger", Ledger::default).unwrap();
     node.stop();
     node.stop();
-    node.wait().unwrap();
+    node.blocking_stopped().unwrap();
     // The stopped node has closed its sockets.
     for address in [config.nodes[0].requests, config.nodes[0].group_requests.unwrap(), config.nodes[0].peers] {
         UdpSocket::bind(address).unwrap();
@@ -41,12 +40,12 @@ fn the_data_of_another_group_is_refused() {
         config.durability = Some(Durability::Sync);
         config.data_dir.clone_from(&config.runtime_dir);
     });
-    let again = hovercraft::start(&cluster.config, NodeId(1), "ledger", Ledger::default()).unwrap_err();
-    assert!(matches!(again, StartError::Bind(BindError::PortInUse { .. })), "{again}");
+    let again = hovercraft::Node::spawn(&cluster.config, NodeId(1), "ledger", Ledger::default).unwrap_err();
+    assert!(again.kind() == NodeErrorKind::Network && again.to_string().contains("already in use"), "{again}");
     cluster.stop(0);
     cluster.config.group = 2;
-    let error = hovercraft::start(&cluster.config, NodeId(1), "ledger", Ledger::default()).unwrap_err();
-    assert!(matches!(error, StartError::Storage(_)) && error.to_string().contains("data_dir"), "{error}");
+    let error = hovercraft::Node::spawn(&cluster.config, NodeId(1), "ledger", Ledger::default).unwrap_err();
+    assert!(error.kind() == NodeErrorKind::Storage && error.to_string().contains("data_dir"), "{error}");
 }
 
 #[test]
@@ -54,7 +53,7 @@ fn an_unknown_multicast_interface_is_reported() {
     let directory = TempDir::new();
     let runtime_dir = Some(directory.0.clone());
     let config = ClusterConfig { interface: "nosuch0".to_owned(), runtime_dir, insecure: true, ..config(3) };
-    let error = hovercraft::start(&config, NodeId(1), "ledger", Ledger::default()).unwrap_err().to_string();
+    let error = hovercraft::Node::spawn(&config, NodeId(1), "ledger", Ledger::default).unwrap_err().to_string();
     assert!(
         error.contains("`request_group`") && error.contains("nosuch0") && error.contains("its interfaces"),
         "{error}"
@@ -73,6 +72,6 @@ fn unknown_and_stopped_nodes_are_reported() {
     cluster.stop(0);
     let error = admin::status(&options, NodeId(1)).unwrap_err();
     assert!(matches!(error, StatusError::NoReply { .. }), "{error}");
-    let error = hovercraft::start(&cluster.config, NodeId(2), "ledger", Ledger::default()).unwrap_err();
-    assert!(error.to_string().contains("no node n2"), "{error}");
+    let error = hovercraft::Node::spawn(&cluster.config, NodeId(2), "ledger", Ledger::default).unwrap_err();
+    assert!(error.kind() == NodeErrorKind::Config && error.to_string().contains("no node n2"), "{error}");
 }

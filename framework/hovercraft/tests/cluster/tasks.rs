@@ -49,7 +49,7 @@ fn a_dropped_future_gives_its_operation_up_and_makes_room_for_another() {
     let cluster = Cluster::with_service(
         3,
         |config| (config.fan_out, config.threads) = (FanOut::Unicast, Threads::Two),
-        || Ledger { gate: Some(Arc::clone(&gate)), ..Ledger::default() },
+        Ledger::behind(&gate),
     );
     let options = ClientOptions { outstanding_max: 1, ..cluster.options() };
     runtime().block_on(async {
@@ -77,7 +77,7 @@ fn gated() -> (Cluster, Arc<Gate>) {
     let cluster = Cluster::with_service(
         1,
         |config| (config.fan_out, config.threads) = (FanOut::Unicast, Threads::Two),
-        || Ledger { gate: Some(Arc::clone(&gate)), ..Ledger::default() },
+        Ledger::behind(&gate),
     );
     (cluster, gate)
 }

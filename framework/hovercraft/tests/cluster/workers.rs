@@ -89,7 +89,7 @@ fn workers_execute_long_requests_and_only_the_one_that_panics_can_be_skipped() {
 }
 
 /// Callers repeat this, because a new leader may refuse the decision or lose it.
-fn skip_panic(cluster: &Cluster, operator: &mut Operator) {
+fn skip_panic<S>(cluster: &Cluster<S>, operator: &mut Operator) {
     let status = cluster.status(0);
     if let Some(index) = status.halted {
         _ = operator.command(&AdminCommand::Skip(Operation { index, position: status.halted_position }), GUARD);

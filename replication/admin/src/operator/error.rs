@@ -144,7 +144,6 @@ impl OperatorError {
 /// Reason why `cluster init` failed. Only after [`Incomplete`](Self::Incomplete) may a cluster have
 /// begun.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum InitError {
     /// A node has data, so a cluster has begun before.
     #[error(
@@ -160,7 +159,7 @@ pub enum InitError {
     /// data.
     #[error(
         "these nodes do not answer, so nothing was changed: {}. Start them, and check addresses and key file. \
-         `--without ID` begins without a node that has never run or is lost for good",
+         `hovercraft cluster init --without ID` begins without a node that has never run or is lost for good",
         .0.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
     )]
     Silent(Vec<NodeId>),
@@ -170,7 +169,6 @@ pub enum InitError {
     Mismatch(String),
     /// The nodes cannot be asked, or have refused the command.
     #[error(transparent)]
-    #[doc(hidden)]
     Operator(#[from] OperatorError),
     /// The command `cluster init` was sent to the nodes, but the cluster does not serve requests
     /// yet.
@@ -178,7 +176,7 @@ pub enum InitError {
         "a cluster may have begun, but does not serve yet: {0}. `hovercraft status` shows the state of each node. If \
          too few of them have data for a majority, stop all, empty their data directories, and repeat the command"
     )]
-    Incomplete(#[doc(hidden)] OperatorError),
+    Incomplete(OperatorError),
 }
 
 /// Reason why a leader transfer failed.

@@ -210,7 +210,7 @@ impl<'a> Listener<'a> {
             let nodes: Vec<String> = first.voters().map(|id| id.node().to_string()).collect();
             return Err(format!(
                 "by the configuration and the options of {node}, a cluster begins with {}; use the same \
-                 configuration for the command, and start these nodes without `--join`",
+                 configuration for the command, and start these nodes without `join`",
                 nodes.join(", ")
             ));
         };

@@ -39,7 +39,10 @@ pub(super) enum Wait {
     )]
     NoLeader,
     /// The group expects this node at another address.
-    #[error("the group expects it at {0}, without this data. To let this machine take its place, start it with --join")]
+    #[error(
+        "the group expects it at {0}, without this data. To let this machine take its place, start it with `join = true` \
+         in its entry of `nodes`"
+    )]
     Successor(Address),
     /// The leader has not added the node.
     #[error("{0}")]

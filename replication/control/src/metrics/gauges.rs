@@ -1,4 +1,4 @@
-//! The gauges that are derived from the fields of a node's status report.
+//! The gauges that are derived from the fields of a node's status report, and the supervisor's counters.
 
 r2p2::counters! {
     /// Gauges that are exported as metrics from individual fields of a node's status report, such
@@ -84,4 +84,12 @@ r2p2::counters! {
     /// 1 if this scrape includes the service's own metrics, or the service has none; 0 if they are
     /// unavailable or invalid.
     metrics_up,
+}
+
+r2p2::counters! {
+    /// Counters of the supervisor of a node, which outlive its restarts.
+    pub(crate) struct SupervisorCounters;
+
+    /// Restarts of the node within its process, after a failure.
+    restarts,
 }

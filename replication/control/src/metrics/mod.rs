@@ -11,6 +11,9 @@
 //! metrics cost the other threads nothing while no client reads them, and they contain only what
 //! any operator can see. The service's own metrics come from a local read of the node's replica.
 //!
+//! The server of a node outlives the node's restarts. In between, `/livez` succeeds, and the other two
+//! paths return 503 with the reason.
+//!
 //! `/metrics` demands a token that is derived from the cluster's key. At a loopback address it
 //! exempts this user and root, who can read the key file anyway, but not a web page in their
 //! browser.
@@ -43,6 +46,7 @@ use r2p2::{Address, Instant};
 use r2p2_udp::Clock;
 
 use self::connections::{Connections, STOP};
+pub(crate) use self::gauges::SupervisorCounters;
 use self::http::{Request, Response};
 use crate::admin;
 
@@ -60,6 +64,9 @@ pub enum Subject {
     /// The gateway, router or aggregator at this address.
     Role(Address),
 }
+
+/// Says why the [`Subject`] is not running at present, or returns `None` if it is.
+pub(crate) type Outage = Box<dyn Fn() -> Option<String> + Send>;
 
 /// Returns all metrics of a node in this process and of its service, in the Prometheus text format.
 /// It sends no datagram. A node that is not running reports only that it is not ready.
@@ -105,6 +112,7 @@ impl MetricsListener {
         subject: Subject,
         local: Option<LocalReplica>,
         options: ClientOptions,
+        outage: Outage,
     ) -> Result<MetricsServer, MetricsError> {
         let Self { address, listener } = self;
         let refused = |source| MetricsError::Listen { address, source };
@@ -113,7 +121,7 @@ impl MetricsListener {
         let keys = KeyWatch::load(&options.keys)?;
         let connections = Connections::new(poll, mio::net::TcpListener::from_std(listener), keys).map_err(refused)?;
         let options = ClientOptions { timeout: TIMEOUT, ..options };
-        let mut reporter = Reporter { subject, local, options, clock: Clock::new(), last: None };
+        let mut reporter = Reporter { subject, local, options, outage, clock: Clock::new(), last: None };
         let serve = move || connections.serve(|request| reporter.answer(request));
         let thread = thread::Builder::new().name("metrics".to_owned()).spawn(serve).map_err(MetricsError::Thread)?;
         tracing::info!(%address, ?subject, "serving metrics");
@@ -129,7 +137,7 @@ impl MetricsServer {
     /// # Errors
     /// Why metrics cannot be served, and what to do about it.
     pub fn start(address: Address, subject: Subject, options: ClientOptions) -> Result<Self, MetricsError> {
-        MetricsListener::bind(address)?.serve(subject, None, options)
+        MetricsListener::bind(address)?.serve(subject, None, options, Box::new(|| None))
     }
 
     /// Address at which the metrics are served.
@@ -160,6 +168,7 @@ struct Reporter {
     subject: Subject,
     local: Option<LocalReplica>,
     options: ClientOptions,
+    outage: Outage,
     clock: Clock,
     /// The time of the last status request, with the report or the reason why there was none.
     last: Option<(Instant, Result<Report, String>)>,
@@ -180,6 +189,11 @@ impl Reporter {
             Request::OtherMethod => return Response::new("405 Method Not Allowed", "method not allowed; use GET\n"),
             Request::TooLong => return Response::new("431 Request Header Fields Too Large", ""),
             Request::Invalid => return Response::new("400 Bad Request", ""),
+        }
+        match (self.outage)() {
+            Some(_) if request == Request::Live => return Response::new("200 OK", "ok\n"),
+            Some(reason) => return Response::new("503 Service Unavailable", format!("not ready: {reason}\n")),
+            None => {}
         }
         let report = match self.report() {
             Ok(report) => report,

@@ -27,7 +27,7 @@ use r2p2_udp::fault::FaultCounters;
 
 use crate::log_output::LogCounters;
 
-use super::gauges::{NodeGauges, PeerGauges, ServiceGauges};
+use super::gauges::{NodeGauges, PeerGauges, ServiceGauges, SupervisorCounters};
 
 /// Type of a metric.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -161,6 +161,7 @@ const EXPORTED: &[&str] = &[
     "hovercraft_node_local_reads_refused_total",
     "hovercraft_node_waits_for_checkpoints_total",
     "hovercraft_service_metrics_up",
+    "hovercraft_supervisor_restarts_total",
     "hovercraft_snapshot_store_snapshot_chunks_received_total",
     "hovercraft_tables_bytes_written_total",
     "hovercraft_tables_prefetches_dropped_total",
@@ -202,6 +203,7 @@ fn declared() -> Reference {
     all.add("tables", Kind::Counter, None, TableCounters::describe());
     all.add("watch", Kind::Counter, None, WatchCounters::describe());
     all.add("runtime", Kind::Counter, None, LoopCounters::describe().chain(AdminCounters::describe()));
+    all.add("supervisor", Kind::Counter, None, SupervisorCounters::describe());
     all.add("log", Kind::Counter, None, LogCounters::describe());
     all.add("runtime", Kind::Counter, None, shell::ShellCounters::describe());
     all.add("socket", Kind::Counter, Some("socket"), SocketCounters::describe());

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use hovercraft_config::{ClusterConfig, NodeEntry, trusted};
 use hovercraft_core::id::NodeId;
 use hovercraft_core::service::{Machine, Versions};
-use hovercraft_core::storage::StorageError;
+use hovercraft_core::storage::{StorageError, io_error_in};
 use hovercraft_runtime::node::{Stamp, StartError};
 use hovercraft_runtime::storage::data_in;
 use hovercraft_storage::snapshot_store::SNAPSHOT_SUFFIX;
@@ -62,7 +62,7 @@ pub(super) fn check_data(
 
 /// Checks that this user can create the data directory, or write to it and to the data in it.
 pub(super) fn check_writable(path: &Path) -> Result<(), StorageError> {
-    let failed = |path: &Path, error| StorageError::Io(format!("cannot write to {}: {error}", path.display()));
+    let failed = |path: &Path, error| io_error_in(format_args!("cannot write to {}", path.display()), error);
     trusted::check_creatable(path).map_err(|error| failed(path, error))?;
     for path in data_in(path)?.into_iter().map(|name| path.join(name)) {
         if fs::symlink_metadata(&path).is_ok_and(|found| found.is_dir()) {

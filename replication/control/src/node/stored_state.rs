@@ -7,7 +7,7 @@ use hovercraft_config::ClusterConfig;
 use hovercraft_core::applier::{Applier, RestoreError};
 use hovercraft_core::id::{GroupId, NodeId};
 use hovercraft_core::node::{Node, service_of_snapshot};
-use hovercraft_core::service::{Class, Descriptor, IntoStateMachine, Machine, Versions};
+use hovercraft_core::service::{Class, Descriptor, Machine, Versions};
 use hovercraft_core::snapshot::{Opened, SnapshotInfo, SnapshotStore as _};
 use hovercraft_core::storage::StorageError;
 use hovercraft_core::table::load_newest;
@@ -17,15 +17,20 @@ use hovercraft_runtime::storage::{DiskStorage, Tables, files};
 use hovercraft_storage::directory::SNAPSHOTS;
 use r2p2_udp::Clock;
 
+use super::factory::ServiceFactory;
+
 /// A fresh instance of a service, used only to test whether the program can load a node's stored
 /// state.
 #[derive(Debug)]
 pub struct TrialService(Box<dyn Machine>);
 
 impl TrialService {
-    /// Wraps a service, which must be in its initial state.
-    pub fn new<Kind, S: IntoStateMachine<Kind>>(service: S) -> Self {
-        Self(service.into_state_machine().into())
+    /// Creates the service with its resources, as a starting node does.
+    ///
+    /// # Errors
+    /// Why the service cannot acquire them.
+    pub fn new(factory: &ServiceFactory, config: &ClusterConfig) -> Result<Self, String> {
+        factory.create(config).map(Self)
     }
 }
 

@@ -13,12 +13,14 @@ pub enum ChangeError {
     /// The node is a member already.
     #[error("{0:?} is a member already; remove it first, or choose another id")]
     AlreadyMember(MemberId),
-    /// A node that is not a member asks to be added, but was not started with `--join`.
-    #[error("{0} is no member; to add it, run `hovercraft cluster add {id}`, or start it with `--join`", id = .0.0)]
+    /// A node that is not a member asks to be added, but was not started with `join`.
+    #[error("{0} is no member; to add it, run `hovercraft cluster add {id}`, or start it with `join = true`", id = .0.0)]
     NotListed(NodeId),
-    /// A node asks to replace a member on another machine, but was not started with `--join`. The
+    /// A node asks to replace a member on another machine, but was not started with `join`. The
     /// fields are that member and its address.
-    #[error("the member {0:?} has the address {1}; if this machine is to replace it, start the node with `--join`")]
+    #[error(
+        "the member {0:?} has the address {1}; if this machine is to replace it, start the node with `join = true`"
+    )]
     Elsewhere(MemberId, Address),
     /// A node asks to replace a member that is still running. The fields are that member and its
     /// address.

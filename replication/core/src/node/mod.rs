@@ -136,8 +136,8 @@ use crate::storage::{DiskSpace, Journal, MemoryJournal, StorageError, Stored};
 pub use hovercraft_multicast::CounterValue;
 pub use output::histogram::Histogram;
 pub use output::status::{
-    Damage, Difference, ElectionStatus, LAG_MAX, MissingRoom, PeerStatus, Queue, QuotaStatus, STALL_MAX, StatusReport,
-    Waits,
+    Damage, Difference, ElectionStatus, LAG_MAX, MissingRoom, NotReady, PeerStatus, Queue, QuotaStatus, STALL_MAX,
+    StatusReport, Waits,
 };
 pub use output::{AdminRequest, ChangedReplies, CommandError, Counters, Destination, Output, StopReason};
 pub use requests::local_reads::{LOCAL_READS_MAX, LocalRead};
@@ -963,6 +963,11 @@ impl Node {
     /// `None` if it is not ready. An unreplicated node is always ready.
     pub fn ready_until(&self) -> Option<Instant> {
         self.report().ready_until()
+    }
+
+    /// Returns why this node is not ready, unless it only lags in executing the log.
+    pub fn not_ready(&self) -> Option<NotReady> {
+        self.report().not_ready()
     }
 
     fn report(&self) -> Report<'_> {

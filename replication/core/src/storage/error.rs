@@ -1,7 +1,8 @@
 //! Errors of storages and snapshot stores.
 
-use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::{fmt, io};
 
 use crate::id::{MemberId, NodeId};
 
@@ -14,7 +15,7 @@ pub enum StorageError {
         "the disk is full: {0}. No acknowledged request is lost; free disk space and start the node again, or move its \
          directory to a larger disk"
     )]
-    Full(String),
+    Full(Fault),
     /// The service has returned an error or panicked while it wrote a snapshot.
     #[error("the service cannot write its state: {0}")]
     State(String),
@@ -22,13 +23,13 @@ pub enum StorageError {
     #[error(
         "the disk fails: {0}. Acknowledged requests are safe if the disk keeps what it has synced; see the system's log"
     )]
-    Io(String),
+    Io(Fault),
     /// The process or the system has reached its limit on open files.
     #[error(
         "no further file can be opened: {0}. No acknowledged request is lost; raise the limit (`ulimit -n`, or \
          LimitNOFILE= for systemd), and start the node again"
     )]
-    OpenFiles(String),
+    OpenFiles(Fault),
     /// The stored data differs from what was written.
     #[error(
         "the stored data is damaged: {0}. A node that starts gets the missing data from the other members of its \
@@ -87,30 +88,111 @@ impl StorageError {
     /// The description of the error, without the advice for a node that stops.
     pub fn detail(&self) -> String {
         match self {
-            Self::Full(detail) | Self::Io(detail) | Self::OpenFiles(detail) | Self::Damaged(detail) => detail.clone(),
+            Self::Full(fault) | Self::Io(fault) | Self::OpenFiles(fault) => fault.to_string(),
+            Self::Damaged(detail) => detail.clone(),
             other => other.to_string(),
         }
+    }
+
+    /// The error of the operating system that caused this one. The message already contains its text.
+    pub fn os_error(&self) -> Option<&io::Error> {
+        match self {
+            Self::Full(fault) | Self::Io(fault) | Self::OpenFiles(fault) => fault.cause.as_deref(),
+            _ => None,
+        }
+    }
+}
+
+/// A failed storage operation: its description, and the error of the operating system if there is one.
+///
+/// Faults are equal if their descriptions are.
+#[derive(Clone, Debug)]
+pub struct Fault {
+    text: String,
+    cause: Option<Arc<io::Error>>,
+}
+
+impl From<String> for Fault {
+    fn from(text: String) -> Self {
+        Self { text, cause: None }
+    }
+}
+
+impl From<&str> for Fault {
+    fn from(text: &str) -> Self {
+        text.to_owned().into()
+    }
+}
+
+impl PartialEq for Fault {
+    fn eq(&self, other: &Self) -> bool {
+        self.text == other.text
+    }
+}
+
+impl Eq for Fault {}
+
+impl fmt::Display for Fault {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.text)
     }
 }
 
 /// Converts an error of the operating system.
 pub fn io_error(error: io::Error) -> StorageError {
-    io_error_with(&error, error.to_string())
+    classify(error.to_string(), error)
 }
 
 /// Converts an error of the operating system about this `path`.
-pub fn io_error_at(path: &Path, error: &io::Error) -> StorageError {
-    io_error_with(error, format!("{}: {error}", path.display()))
+pub fn io_error_at(path: &Path, error: io::Error) -> StorageError {
+    io_error_in(path.display(), error)
 }
 
-fn io_error_with(error: &io::Error, detail: String) -> StorageError {
+/// Converts an error of the operating system, and puts `context` before its text.
+pub fn io_error_in(context: impl fmt::Display, error: io::Error) -> StorageError {
+    classify(format!("{context}: {error}"), error)
+}
+
+fn classify(text: String, error: io::Error) -> StorageError {
+    if let Some(wrapped) = wrapped_open_files(&error) {
+        return wrapped.clone();
+    }
+    let variant = match error.kind() {
+        io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => StorageError::Full,
+        _ if is_out_of_descriptors(&error) => StorageError::OpenFiles,
+        _ => StorageError::Io,
+    };
+    variant(Fault { text, cause: Some(Arc::new(error)) })
+}
+
+/// Whether the process or the system has reached its limit on open files.
+///
+/// An application that embeds a node can cause this at any time, so it must never count as damage.
+pub fn is_out_of_descriptors(error: &io::Error) -> bool {
     /// `ENFILE` and `EMFILE`, on Linux and macOS. The standard library has no stable kind for them.
-    const OPEN_FILES: [i32; 2] = [23, 24];
-    match error.raw_os_error() {
-        _ if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) => {
-            StorageError::Full(detail)
-        }
-        Some(code) if OPEN_FILES.contains(&code) => StorageError::OpenFiles(detail),
-        _ => StorageError::Io(detail),
+    const CODES: [i32; 2] = [23, 24];
+    error.raw_os_error().is_some_and(|code| CODES.contains(&code))
+}
+
+/// Returns the [`StorageError::OpenFiles`] that a reader of a snapshot has wrapped in `error`.
+pub(crate) fn wrapped_open_files(error: &io::Error) -> Option<&StorageError> {
+    error.get_ref()?.downcast_ref().filter(|wrapped| matches!(wrapped, StorageError::OpenFiles(_)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::restore::read_error;
+
+    #[test]
+    fn running_out_of_descriptors_keeps_its_cause_and_is_never_damage() {
+        let error = io_error_at(Path::new("wal"), io::Error::from_raw_os_error(24));
+        assert!(matches!(error, StorageError::OpenFiles(_)), "{error}");
+        assert_eq!(error.os_error().and_then(io::Error::raw_os_error), Some(24));
+
+        let wrapped = || io::Error::other(error.clone());
+        assert_eq!(io_error(wrapped()), error);
+        assert!(!read_error(&wrapped()).is_damage());
+        assert!(read_error(&io::Error::other("a bad sector")).is_damage());
     }
 }

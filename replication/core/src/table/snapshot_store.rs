@@ -15,7 +15,7 @@ use crate::service::SnapshotView;
 use crate::snapshot::reception::Reception;
 use crate::snapshot::stream::{Joined, META_MAX, SnapshotHasher};
 use crate::snapshot::{Chunk, Opened, Received, Refusal, Sealed, SnapshotInfo, SnapshotStore, SnapshotWanted};
-use crate::storage::StorageError;
+use crate::storage::{StorageError, wrapped_open_files};
 
 /// Size in chunks of the reorder buffer of a received snapshot. A chunk is accepted only if it is
 /// less than this far ahead of the first missing chunk.
@@ -140,7 +140,9 @@ impl SnapshotStore for DurableSnapshotStore {
         };
         let info = view.info();
         let mut state = Joined::new(info, move |number| view.chunk(number).map_err(io::Error::other));
-        let meta = state.meta().map_err(|error| StorageError::Damaged(error.to_string()))?;
+        let meta = state.meta().map_err(|error| {
+            wrapped_open_files(&error).cloned().unwrap_or_else(|| StorageError::Damaged(error.to_string()))
+        })?;
         Ok(Some(Opened { info, meta, state: Box::new(state) }))
     }
 

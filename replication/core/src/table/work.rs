@@ -12,7 +12,7 @@ use crate::storage::{Journal, StorageError, Stored};
 /// # Errors
 /// The node must stop after any error. A full disk while receiving a snapshot is an event, not an
 /// error. So is a failure to read a requested chunk or the journal, or to scrub a snapshot or the
-/// journal.
+/// journal, unless the process is out of file descriptors: the node would take that event for damage.
 pub fn carry_out(
     snapshot_store: &mut dyn SnapshotStore,
     (journal, store): (&mut dyn Journal, Option<&Store>),
@@ -51,6 +51,15 @@ pub fn carry_out(
     };
     match (event, receiving) {
         (Err(StorageError::Full(_)), Some(info)) => Ok(Some(SnapshotStoreEvent::NotReceived(info))),
+        (
+            Ok(Some(
+                SnapshotStoreEvent::Unreadable { error: error @ StorageError::OpenFiles(_), .. }
+                | SnapshotStoreEvent::Scrubbed(_, Err(error @ StorageError::OpenFiles(_)))
+                | SnapshotStoreEvent::JournalRead(_, Err(error @ StorageError::OpenFiles(_)))
+                | SnapshotStoreEvent::JournalScrubbed(Err(error @ StorageError::OpenFiles(_))),
+            )),
+            _,
+        ) => Err(error),
         (event, _) => event,
     }
 }
@@ -102,4 +111,44 @@ fn seal(snapshot_store: &mut dyn SnapshotStore) -> Result<SnapshotStoreEvent, St
         Sealed::Missing(_) | Sealed::Another | Sealed::NothingBegun => None,
     };
     Ok(SnapshotStoreEvent::Sealed { sealed, meta })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::id::LogIndex;
+    use crate::snapshot::MemorySnapshotStore;
+    use crate::storage::StoredRecord;
+
+    struct FailingJournal(StorageError);
+
+    impl Journal for FailingJournal {
+        fn read(&mut self, _: LogIndex, _: usize) -> Result<Vec<StoredRecord>, StorageError> {
+            Err(self.0.clone())
+        }
+
+        fn scrub(&mut self) -> Result<bool, StorageError> {
+            Err(self.0.clone())
+        }
+
+        fn size_after(&self, _: LogIndex) -> u64 {
+            0
+        }
+    }
+
+    #[test]
+    fn a_failed_read_is_reported_as_damage_unless_the_process_is_out_of_descriptors() {
+        let fails_with = |error: &StorageError, work| {
+            carry_out(&mut MemorySnapshotStore::new(), (&mut FailingJournal(error.clone()), None), work).err()
+        };
+        let read = || SnapshotStoreWork::ReadJournal { first: 1, bytes_max: 1 };
+
+        let open_files = StorageError::OpenFiles("a segment".into());
+        assert_eq!(fails_with(&open_files, read()), Some(open_files.clone()));
+        assert_eq!(fails_with(&open_files, SnapshotStoreWork::ScrubJournal), Some(open_files.clone()));
+
+        let bad_sector = StorageError::Io("a segment".into());
+        assert_eq!(fails_with(&bad_sector, read()), None);
+        assert_eq!(fails_with(&bad_sector, SnapshotStoreWork::ScrubJournal), None);
+    }
 }

@@ -69,7 +69,7 @@ impl Directory {
         }
         let directory = Self {
             path: path.to_owned(),
-            handle: File::open(path).map_err(|error| io_error_at(path, &error))?,
+            handle: File::open(path).map_err(|error| io_error_at(path, error))?,
             activity: Arc::clone(activity),
             cache: Arc::new(Cache::with_capacity_bytes(activity.cache_bytes())),
             descriptors: Arc::new(DescriptorTable::new(OPEN_FILES_MAX)),
@@ -116,7 +116,7 @@ impl Directory {
 
     /// Returns the numbers of all sorted files. Files with other names are left alone.
     pub(super) fn numbers(&self) -> Result<Vec<u64>, StorageError> {
-        let names = files().list(&self.path).map_err(|error| io_error_at(&self.path, &error))?;
+        let names = files().list(&self.path).map_err(|error| io_error_at(&self.path, error))?;
         let own_number = |name: &String| {
             let number: u64 = name.strip_suffix(SUFFIX)?.parse().ok()?;
             // No tree writes that many files, and the next number must not overflow.
@@ -152,7 +152,9 @@ impl Directory {
     pub(super) fn check_space(&self, bytes: u64, purpose: Purpose) -> Result<(), StorageError> {
         if self.usable(purpose) < bytes {
             self.activity.count_full_disk();
-            return Err(StorageError::Full(format!("there is no space for the tables in {}", self.path.display())));
+            return Err(StorageError::Full(
+                format!("there is no space for the tables in {}", self.path.display()).into(),
+            ));
         }
         Ok(())
     }
@@ -184,8 +186,8 @@ impl Directory {
         #[cfg(test)]
         super::tests::fault(&self.path).map_err(io_error)?;
         write().map_err(|error| match error {
-            lsm_tree::Error::Io(error) => io_error_at(&self.path, &error),
-            other => StorageError::Io(other.to_string()),
+            lsm_tree::Error::Io(error) => io_error_at(&self.path, error),
+            other => StorageError::Io(other.to_string().into()),
         })
     }
 
@@ -210,7 +212,7 @@ impl Directory {
         self.writing(|| Ok(file.sync_all()?))?;
         self.writing(|| Ok(fs::rename(&next, self.manifest_path())?))?;
         self.activity.count_written(bytes.len() as u64);
-        self.sync().map_err(|error| StorageError::Io(error.detail()))
+        self.sync().map_err(|error| StorageError::Io(error.detail().into()))
     }
 
     /// Syncs the directory, so that its file names survive a crash.

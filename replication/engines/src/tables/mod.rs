@@ -83,7 +83,7 @@ impl Lsm {
             let named = BTreeSet::from_iter(runs.files().map(|file| file.info().number));
             for number in directory.numbers()?.into_iter().filter(|number| !named.contains(number)) {
                 let path = directory.file_path(number);
-                fs::remove_file(&path).map_err(|error| io_error_at(&path, &error))?;
+                fs::remove_file(&path).map_err(|error| io_error_at(&path, error))?;
             }
         }
         let runs = loaded.unwrap_or_else(|| Runs::empty(&directory));

@@ -4,8 +4,8 @@ use std::fs::File;
 use std::io::{self, Read as _, Write as _};
 use std::os::unix::fs::FileExt as _;
 
-use hovercraft_core::storage::StorageError;
 use hovercraft_core::storage::journal::SCRUB_STEP_BYTES;
+use hovercraft_core::storage::{StorageError, io_error_at, is_out_of_descriptors};
 use hovercraft_platform::file::drop_cache;
 use lsm_tree::checksum::ChecksummedWriter;
 
@@ -69,8 +69,10 @@ fn check_manifest(tree: &Tree, expected: &[u8]) -> Result<(), StorageError> {
         drop_cache(&file, 0..(expected.len() as u64).next_multiple_of(SCRUB_STEP_BYTES as u64));
         file.read_to_end(&mut found)
     });
-    if read.is_ok() && found == expected {
-        return Ok(());
+    match read {
+        Ok(_) if found == expected => return Ok(()),
+        Err(error) if is_out_of_descriptors(&error) => return Err(io_error_at(&path, error)),
+        _ => {}
     }
     tracing::warn!(path = %path.display(), "the manifest of the tables is damaged, and is written again. Check the disk");
     tree.directory()

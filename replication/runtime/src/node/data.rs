@@ -39,7 +39,7 @@ pub(super) fn load(
     if !frees_wal && journal.space().is_some_and(|space| space.missing_for(0) > 0) {
         // Reports any damage that has kept the merge from freeing space.
         tables.store().scrub()?;
-        return Err(StorageError::Full("the free space is below the floor".to_owned()).into());
+        return Err(StorageError::Full("the free space is below the floor".into()).into());
     }
     let snapshot = stored.snapshot.as_ref().map_or(0, |(info, _)| info.index);
     tracing::info!(%node, entries = stored.log.last() - stored.log.base().0, snapshot, "loaded the stored log");

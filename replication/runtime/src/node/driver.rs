@@ -15,7 +15,7 @@ use super::data;
 use super::error::{NodeError, StartError};
 use super::group::Group;
 use super::local::LocalReplica;
-use super::process::{Endpoint, Process};
+use super::process::{Endpoint, ExtraCounters, Process};
 use super::role_watch::Publisher;
 use super::stamp::Stamp;
 use super::stopper::Stopper;
@@ -44,7 +44,7 @@ pub struct Parts {
     /// Tells the node when to stop.
     pub stopper: Stopper,
     /// Returns the counters that the program adds to each status report, such as those of its log output.
-    pub process_counters: fn() -> Vec<(String, u64)>,
+    pub process_counters: ExtraCounters,
 }
 
 /// The event loop of the network thread. Each iteration reads the sockets, lets this node's replica

@@ -21,22 +21,18 @@ use crate::storage::{DiskTooSmall, NoEngines};
 
 /// Reason why a node cannot be started. Every message says what to do.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum StartError {
     /// The configuration is invalid.
     #[error(transparent)]
     Config(#[from] ConfigError),
     /// The key file cannot be used.
     #[error(transparent)]
-    #[doc(hidden)]
     Key(#[from] KeyError),
     /// A socket cannot be opened at its configured address.
     #[error(transparent)]
-    #[doc(hidden)]
     Bind(#[from] BindError),
     /// The node cannot receive from a multicast group.
     #[error("`{field}`: {error}")]
-    #[doc(hidden)]
     Join {
         /// Configuration key of the multicast address.
         field: &'static str,
@@ -45,7 +41,6 @@ pub enum StartError {
     },
     /// The node cannot send to a multicast group.
     #[error("`{field}`: {error}")]
-    #[doc(hidden)]
     Sender {
         /// Configuration key of the multicast address.
         field: &'static str,
@@ -61,22 +56,18 @@ pub enum StartError {
     /// This program is incompatible with the service, or the version of it, that the cluster
     /// currently runs.
     #[error("{0}")]
-    #[doc(hidden)]
     Incompatible(Incompatibility),
     /// The program cannot execute a version of the service that the node's stored data contains.
     #[error(transparent)]
-    #[doc(hidden)]
     Data(#[from] DataIncompatibility),
     /// The program has changed since the last start, and cannot load the node's snapshot.
     #[error("cannot restore the service from a snapshot: {0}. No file was changed; start the previous program again")]
-    #[doc(hidden)]
     Restore(RestoreError),
     /// The sockets cannot be configured.
     #[error(transparent)]
     Setup(#[from] SetupError),
     /// The node cannot open a socket to contact the members.
     #[error(transparent)]
-    #[doc(hidden)]
     Connect(#[from] ConnectError),
     /// The node's data is damaged, and the configuration names no other node from which it could
     /// get a fresh copy.
@@ -84,27 +75,22 @@ pub enum StartError {
         "the stored data is damaged: {0}. The configuration names no other node from which this one could get the \
          data. Repair the disk, or restore a backup"
     )]
-    #[doc(hidden)]
     DamagedAlone(String),
-    /// The data directory was empty, but data appeared in it while the node was waiting. Start the
-    /// node again.
-    #[error("{} has got data while the node waited; start the node again", .0.display())]
+    /// The data directory was empty, but data appeared in it while the node was waiting. The next
+    /// start uses it.
+    #[error("{} has got data while the node waited", .0.display())]
     DataAppeared(PathBuf),
     /// The node's stored data cannot be used.
     #[error("cannot use the node's stored data: {0}")]
-    #[doc(hidden)]
     Storage(#[from] StorageError),
     /// The disk is too small for a new data directory.
     #[error(transparent)]
-    #[doc(hidden)]
     DiskTooSmall(#[from] DiskTooSmall),
     /// The node is durable, but the program includes no storage engines.
     #[error(transparent)]
-    #[doc(hidden)]
     NoEngines(#[from] NoEngines),
     /// The node's metrics cannot be served.
     #[error(transparent)]
-    #[doc(hidden)]
     Metrics(#[from] MetricsError),
     /// The system does not permit another thread.
     #[error("cannot start a thread: {0}; check the limit on processes (`ulimit -u`)")]
@@ -131,27 +117,24 @@ impl StartError {
     }
 }
 
-/// Reason why a node stopped without being asked to.
+/// Reason why one run of a node ended without a request to stop. The supervisor in `hovercraft-control`
+/// decides whether another run follows.
 #[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
 pub enum NodeError {
     /// The node had to wait until a cluster made it a member, and then failed to start.
     #[error(transparent)]
     Start(#[from] StartError),
     /// The service panicked while it executed a write. It would do so on every replica.
     #[error(transparent)]
-    #[doc(hidden)]
     Apply(#[from] ApplyPanic),
     /// The service cannot be restored from a snapshot. The snapshot store has verified the
     /// snapshot, so either the service cannot read its own format, or the nodes have different
     /// configurations.
     #[error("cannot restore the service from a snapshot: {0}")]
-    #[doc(hidden)]
     Restore(#[from] RestoreError),
     /// The replication protocol requires this node to stop, for example because its storage has
     /// reverted to an earlier state.
     #[error(transparent)]
-    #[doc(hidden)]
     Stopped(#[from] StopReason),
     /// The node can no longer send or receive.
     #[error("the node's sockets have failed: {0}; either the system is out of resources or this is a bug")]

@@ -8,8 +8,8 @@ use std::fmt;
 use std::future::poll_fn;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::task::{self, Poll, Wake};
-use std::thread::{self, Thread};
+use std::task::{self, Poll};
+use std::thread;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,6 +20,8 @@ use hovercraft_core::node::{LocalRead, Node, StatusReport};
 use hovercraft_core::service::Metrics;
 use r2p2::Instant;
 use r2p2_udp::{Clock, Waker};
+
+use super::block_on::{block_on, poll_on_thread};
 
 /// Time within which the service must deliver its metrics. It is short, because a scrape of the
 /// node's own metrics waits for it.
@@ -339,31 +341,6 @@ impl Drop for Attachment {
         drop(state);
         wakers.into_iter().for_each(task::Waker::wake);
     }
-}
-
-/// Runs a future of a [`LocalReplica`] to completion on the calling thread.
-pub fn block_on<F: Future>(future: F) -> F::Output {
-    let mut future = std::pin::pin!(future);
-    loop {
-        match poll_on_thread(future.as_mut()) {
-            Poll::Ready(output) => return output,
-            Poll::Pending => thread::park(),
-        }
-    }
-}
-
-/// Polls `future` with a waker that unparks the calling thread.
-fn poll_on_thread<F: Future>(future: std::pin::Pin<&mut F>) -> Poll<F::Output> {
-    struct Unparker(Thread);
-
-    impl Wake for Unparker {
-        fn wake(self: Arc<Self>) {
-            self.0.unpark();
-        }
-    }
-
-    let waker = task::Waker::from(Arc::new(Unparker(thread::current())));
-    future.poll(&mut task::Context::from_waker(&waker))
 }
 
 #[cfg(test)]

@@ -22,6 +22,7 @@
 //! one keeps snapshots ([`hovercraft_core::snapshot`]), and a durable node has one that writes its
 //! log ([`hovercraft_core::storage`]).
 
+mod block_on;
 mod data;
 mod driver;
 mod error;
@@ -38,17 +39,17 @@ mod stopper;
 
 use std::thread;
 
-pub use hovercraft_admin::operator::InitError;
 pub use hovercraft_core::consensus::Role;
 
+pub use block_on::block_on;
 pub use driver::{Driver, Parts};
 pub use error::{NodeError, StartError};
 pub use incompatibility::DataIncompatibility;
-pub use local::{LocalReplica, block_on};
-pub use process::{Endpoint, Sockets, WaitingSockets, open_sockets, protectors};
+pub use local::LocalReplica;
+pub use process::{Endpoint, ExtraCounters, Sockets, WaitingSockets, open_sockets, protectors};
 pub use role_watch::RoleChanges;
 pub use stamp::Stamp;
-pub use stopper::{Pulse, Stopper};
+pub use stopper::Stopper;
 
 /// Size in bytes of the stack of a thread that runs the service. Serde recurses once for each level
 /// of a state, whose nesting has no limit. Pages that are never used take no memory.

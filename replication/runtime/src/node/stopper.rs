@@ -1,70 +1,42 @@
-//! Handles with which other threads stop the network thread, or check that it still runs.
+//! The request to stop a node, which any thread can make.
 
-use std::fmt;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use r2p2_udp::Waker;
 
-use super::role_watch::RoleWatch;
+/// Handle that stops a node from any thread. It outlives restarts of the node.
+#[derive(Clone, Debug, Default)]
+pub struct Stopper(Arc<Shared>);
 
-/// Handle that tells whether the network thread of a node still runs.
-#[derive(Debug)]
-pub struct Pulse {
-    role_watch: RoleWatch,
-    stopper: Stopper,
-    turns: u64,
-}
-
-impl Pulse {
-    /// Creates the handle for the node to which both arguments belong.
-    pub fn new(role_watch: RoleWatch, stopper: Stopper) -> Self {
-        Self { role_watch, stopper, turns: 0 }
-    }
-
-    /// Whether the node is ready, as `RunningNode::caught_up` defines it.
-    pub fn is_ready(&self) -> bool {
-        self.role_watch.caught_up()
-    }
-
-    /// Whether the network thread has finished a loop iteration since the last call. Also wakes
-    /// that thread, so that even an idle node finishes an iteration before the next call.
-    pub fn has_beaten(&mut self) -> bool {
-        let before = std::mem::replace(&mut self.turns, self.role_watch.turns());
-        self.stopper.waker.wake();
-        self.turns != before
-    }
-}
-
-/// Handle that stops a node from any thread. Repeated calls have no further effect.
-#[derive(Clone)]
-pub struct Stopper {
-    stop: Arc<AtomicBool>,
-    waker: Waker,
+#[derive(Debug, Default)]
+struct Shared {
+    is_requested: AtomicBool,
+    waker: Mutex<Option<Waker>>,
 }
 
 impl Stopper {
-    /// Creates the handle for the network thread that `waker` wakes.
-    #[doc(hidden)]
-    pub fn new(waker: Waker) -> Self {
-        Self { stop: Arc::default(), waker }
+    /// Sets the waker of the thread that acts on a request. That thread must check
+    /// [`is_requested`](Self::is_requested) afterwards, before it blocks.
+    pub fn attach(&self, waker: Waker) {
+        *self.0.waker.lock().unwrap_or_else(PoisonError::into_inner) = Some(waker);
     }
 
     /// Whether the node was asked to stop.
-    #[doc(hidden)]
     pub fn is_requested(&self) -> bool {
-        self.stop.load(Ordering::Acquire)
+        self.0.is_requested.load(Ordering::Acquire)
     }
 
-    /// Asks the node to stop, and returns at once.
+    /// Asks the node to stop, and returns immediately. Repeated calls have no further effect.
     pub fn stop(&self) {
-        self.stop.store(true, Ordering::Release);
-        self.waker.wake();
+        self.0.is_requested.store(true, Ordering::Release);
+        self.wake();
     }
-}
 
-impl fmt::Debug for Stopper {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Stopper").field(&self.stop).finish()
+    /// Wakes the attached thread.
+    pub fn wake(&self) {
+        if let Some(waker) = &*self.0.waker.lock().unwrap_or_else(PoisonError::into_inner) {
+            waker.wake();
+        }
     }
 }

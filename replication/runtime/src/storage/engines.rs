@@ -51,6 +51,6 @@ pub struct NoEngines;
 
 impl From<NoEngines> for StorageError {
     fn from(error: NoEngines) -> Self {
-        Self::Io(error.to_string())
+        Self::Io(error.to_string().into())
     }
 }

@@ -130,7 +130,7 @@ impl SnapshotStore {
         journal: &mut dyn Journal,
     ) -> Result<Option<SnapshotStoreEvent>, StorageError> {
         let event = match self.work.front() {
-            Some(Job::Take(..)) => Some(SnapshotStoreEvent::NotSaved(Some(StorageError::Full("simulated".to_owned())))),
+            Some(Job::Take(..)) => Some(SnapshotStoreEvent::NotSaved(Some(StorageError::Full("simulated".into())))),
             Some(Job::Work(SnapshotStoreWork::Receive(_) | SnapshotStoreWork::Seal)) => {
                 let receiving = self.kept.receiving();
                 self.kept.abandon()?;

@@ -11,7 +11,6 @@ use std::{fs, thread};
 use hovercraft::service::{Bytes, Reply, StateMachine};
 use hovercraft::{Class, Context, QueryContext};
 use hovercraft_config::{ClusterConfig, Durability, Threads};
-use hovercraft_control::node::RunningNode;
 use hovercraft_core::service::BoxError;
 use hovercraft_kv::Request;
 use hovercraft_runtime::client::PipelinedClient;
@@ -22,11 +21,13 @@ use system_tests::{fresh_directory, local_config, run, until};
 use super::prometheus::{firing, scrape};
 use crate::metrics::{free_tcp_ports, has_promtool};
 
+type SharedFault = Arc<Mutex<Option<Fault>>>;
+
 pub(super) struct MonitoredCluster {
     /// Sets the number of operations in flight. Dropping it ends the load.
     load: Sender<usize>,
     /// The nodes that run in this process.
-    threads: Vec<(RunningNode, Arc<Mutex<Option<Fault>>>)>,
+    threads: Vec<(hovercraft::Node<FaultyService>, SharedFault)>,
     /// Whether promtool is installed. Without it, only `doctor` checks the cluster.
     checks_alerts: bool,
     pub(super) nodes: Nodes,
@@ -46,10 +47,10 @@ impl MonitoredCluster {
         let mut cluster = Self::new(Durability::Memory);
         for entry in &cluster.nodes.config.nodes {
             let fault = Arc::default();
-            let service = FaultyService { count: 0, fault: Arc::clone(&fault) };
-            cluster
-                .threads
-                .push((hovercraft::start(&cluster.nodes.config, entry.node(), "faulty", service).unwrap(), fault));
+            let shared = Arc::clone(&fault);
+            let new = move || FaultyService { count: 0, fault: Arc::clone(&shared) };
+            let node = hovercraft::Node::spawn(&cluster.nodes.config, entry.node(), "faulty", new).unwrap();
+            cluster.threads.push((node, fault));
         }
         cluster.nodes.init(&[]).good();
         cluster.wait_until_healthy();

@@ -104,7 +104,7 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     config.faults.loss = args.drop;
     progress.tell(format_args!("starting {} nodes in mode {}", args.nodes, config.mode.name()));
     let node =
-        if app.start_recording.is_some() { NodeCommand::Recording(&app.name) } else { NodeCommand::Own(&app.name) };
+        if app.recording_factory.is_some() { NodeCommand::Recording(&app.name) } else { NodeCommand::Own(&app.name) };
     let mut cluster = LocalCluster::start(config, Some(ports), ClusterFiles::temporary()?, node)?;
     let Some(leader) = cluster.wait_ready(&events)? else { return Err(interrupted()) };
     progress.tell(format_args!("ready: n{leader} is the leader"));

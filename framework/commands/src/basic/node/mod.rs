@@ -6,12 +6,11 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use hovercraft_config::{ClusterConfig, Durability};
+use hovercraft_config::ClusterConfig;
+use hovercraft_control::node::{NodeError, NodeErrorKind, OnFailure, Supervisor};
 use hovercraft_core::NodeId;
-use hovercraft_core::node::StopReason;
-use hovercraft_runtime::node::{NodeError, StartError};
+use hovercraft_runtime::node::block_on;
 use hovercraft_runtime::storage::describe_full_disk;
-use r2p2_udp::Clock;
 
 use self::watchdog::Watchdog;
 use crate::args::ServiceArgs;
@@ -21,11 +20,6 @@ use crate::signals::StopSignals;
 
 /// Time to wait until the host names in the configuration can be looked up.
 const NAMES_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// Maximum number of times within `REPAIRS_WITHIN` that a node restarts to repair damaged data. A
-/// disk that damages data more often needs an operator.
-const REPAIRS_MAX: usize = 3;
-const REPAIRS_WITHIN: Duration = Duration::from_secs(600);
 
 /// Run one node of a cluster in the foreground, until Ctrl-C.
 ///
@@ -57,7 +51,7 @@ pub(crate) struct Args {
     /// deliberate bug fix. INDEX is the log entry that the node reported when it stopped; a
     /// difference at other entries still stops the node. The node takes a snapshot, so later starts
     /// do not need this option. Going back to the previous program then no longer restores the
-    /// previous state.
+    /// previous state. The same as `accept_changed_replies` for the node in the configuration.
     #[arg(long, value_name = "INDEX")]
     accept_changed_replies: Option<u64>,
     /// Remember all writes, for `demo`.
@@ -69,75 +63,43 @@ pub(crate) struct Args {
 
 pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     logging::start();
-    // Tables keep hundreds of files open, and macOS begins with a limit of 256.
-    hovercraft_platform::process::raise_open_files();
-    let mut config =
-        ClusterConfig::load_for_node(&args.config, NodeId(args.id), NAMES_TIMEOUT).map_err(Failure::usage)?;
+    let id = NodeId(args.id);
+    let mut config = ClusterConfig::load_for_node(&args.config, id, NAMES_TIMEOUT).map_err(Failure::usage)?;
     for entry in config.nodes.iter_mut().filter(|entry| entry.id == args.id) {
         entry.join |= args.join;
-        entry.accept_changed_replies = args.accept_changed_replies;
+        entry.accept_changed_replies = args.accept_changed_replies.or(entry.accept_changed_replies);
     }
-    let (app, id) = (args.service.app()?, args.id);
+    let app = args.service.app()?;
     (app.configure)(&mut config);
-    let start = match &app.start_recording {
-        Some(start) if args.record => start,
-        _ => &app.start,
+    let factory = match &app.recording_factory {
+        Some(recording) if args.record => recording,
+        _ => &app.factory,
     };
-    let (clock, mut repairs) = (Clock::new(), Vec::new());
-    let is_durable = config.durability() != Durability::Memory;
-    // Keeps systemd from ending the starts that follow the first one.
-    let mut timeout = None;
-    loop {
-        let signals = StopSignals::listen()?;
-        let node = start(&config, NodeId(id)).map_err(|error| not_started(&config, id, error))?;
-        let stopper = node.stopper();
-        signals.forward(move || stopper.stop())?;
-        drop(timeout.take());
-        let _watchdog = Watchdog::start(node.pulse())?;
-        let stopped = node.wait();
-        repairs.retain(|at| clock.now().since(*at) < REPAIRS_WITHIN);
-        match stopped {
-            Ok(()) => return Ok(ExitCode::SUCCESS),
-            // The next start joins as a new member.
-            Err(NodeError::Stopped(StopReason::StaleStore { .. })) => {}
-            Err(NodeError::Stopped(StopReason::OtherIncarnation { by, .. })) if is_durable => {
-                tracing::warn!(node = id, %by, "this data directory is superseded, so the node asks to be admitted again");
-                timeout = Some(Watchdog::waiting()?);
-            }
-            Err(NodeError::Start(StartError::DataAppeared(_))) => {
-                tracing::info!(node = id, "the data directory has got data, with which the node starts again");
-                timeout = Some(Watchdog::waiting()?);
-            }
-            Err(NodeError::Start(error)) => return Err(not_started(&config, id, error)),
-            Err(error) if error.is_disk_full() => {
-                return Err(disk_full(&config, id, format!("node {id} stopped: {error}")));
-            }
-            Err(error) if error.is_incompatible() => {
-                return Err(Failure::incompatible(format!("node {id} stopped: {error}")));
-            }
-            Err(error) if error.is_damage() && repairs.len() < REPAIRS_MAX => {
-                tracing::warn!(node = id, %error, "the node starts again to repair its data. Check the disk");
-                repairs.push(clock.now());
-                timeout = Some(Watchdog::waiting()?);
-            }
-            Err(error) => return Err(Failure::new(format!("node {id} stopped because of an error: {error}"))),
+
+    let failed = |error| failure(&config, id, &error);
+    let signals = StopSignals::listen()?;
+    let node = Supervisor::spawn(&config, id, &app.name, factory.clone(), OnFailure::Stop).map_err(failed)?;
+    let stopped_by_signals = node.clone();
+    signals.forward(move || stopped_by_signals.stop())?;
+    let _watchdog = Watchdog::start(node.clone())?;
+
+    block_on(node.stopped()).map_err(failed)?;
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Chooses the exit code, which tells a process supervisor whether a restart can help.
+fn failure(config: &ClusterConfig, id: NodeId, error: &NodeError) -> Failure {
+    let message = format!("{error:#}");
+    match error.kind() {
+        NodeErrorKind::Config => Failure::usage(message),
+        NodeErrorKind::Incompatible => Failure::incompatible(message),
+        NodeErrorKind::DiskFull => {
+            let disk = config.node_dir(id).map(|directory| describe_full_disk(&directory));
+            Failure::disk_full(message).means(disk.unwrap_or_default()).todo(
+                "Enlarge the disk or delete other files on it. Delete no other files in the data directory. After the \
+                 restart, `hovercraft doctor` checks whether the quota fits the disk.",
+            )
         }
+        _ => Failure::new(message),
     }
-}
-
-fn not_started(config: &ClusterConfig, id: u16, error: StartError) -> Failure {
-    match error {
-        StartError::Config(error) => Failure::usage(error),
-        error if error.is_disk_full() => disk_full(config, id, format!("cannot start node {id}: {error}")),
-        error if error.is_incompatible() => Failure::incompatible(format!("cannot start node {id}: {error}")),
-        error => Failure::new(format!("cannot start node {id}: {error}")),
-    }
-}
-
-fn disk_full(config: &ClusterConfig, id: u16, what: String) -> Failure {
-    let disk = config.node_dir(NodeId(id)).map(|directory| describe_full_disk(&directory));
-    Failure::disk_full(what).means(disk.unwrap_or_default()).todo(
-        "Enlarge the disk or delete other files on it. Delete no other files in the data directory. After the restart, \
-         `hovercraft doctor` checks whether the quota fits the disk.",
-    )
 }

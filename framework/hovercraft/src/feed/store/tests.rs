@@ -1,11 +1,12 @@
 use std::num::NonZeroU8;
 
+use hovercraft_core::service::Effects;
 use proptest::collection::vec;
 use proptest::prelude::*;
 use proptest::sample::Index;
 
 use super::*;
-use crate::service::{Effects, encoded_len};
+use crate::service::encoded_len;
 use crate::{Context, QueryContext};
 
 fn feed_of(events: impl IntoIterator<Item = u32>) -> Feed<u32> {

@@ -542,7 +542,8 @@ impl Changes<'_> {
         if self.execution.was_executed_before(index) {
             return refused(format!(
                 "a majority executed it before the nodes were restarted, so its client may have got a reply. Start the \
-                 previous program, or to lose that write, start all nodes with `--accept-changed-replies {index}` first"
+                 previous program, or to lose that write, first start all nodes with \
+                 `accept_changed_replies = {index}` in their entries of `nodes`"
             ));
         }
         if self.execution.halted().is_none_or(|at| at > index) {

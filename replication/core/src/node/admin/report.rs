@@ -178,7 +178,7 @@ impl Report<'_> {
 
     /// The reason why the node is not ready, apart from lag in executing the log; `None` if there
     /// is no such reason.
-    fn not_ready(&self) -> Option<NotReady> {
+    pub(crate) fn not_ready(&self) -> Option<NotReady> {
         let in_membership = |membership| NotReady::in_membership(membership, self.config.me);
         if self.config.mode == Mode::Unreplicated {
             None

@@ -55,9 +55,10 @@ impl fmt::Display for ChangedReplies {
         if !self.is_by_upgrade() {
             write!(
                 f,
-                "The program is the same, {now}. So the service is not deterministic, its snapshots lack a part of its \
-                 state, or this machine has damaged data. Test the service with `sim swarm`, and check the machine's \
-                 memory. "
+                "The program is the same, {now}. Check first that the service was created with the same initial state \
+                 as when the log began: the log is replayed on top of it. Otherwise the service is not deterministic, \
+                 its snapshots lack a part of its state, or this machine has damaged data. Test the service with `sim \
+                 swarm`, and check the machine's memory. "
             )?;
         } else {
             write!(f, "The upgrade from {before} to {now} has changed the behaviour of the service")?;
@@ -73,7 +74,7 @@ impl fmt::Display for ChangedReplies {
         write!(
             f,
             "To continue with the new results although clients have received the old ones, as after a deliberate fix, \
-             start this node with `--accept-changed-replies {index}`"
+             start this node with `accept_changed_replies = {index}` in its entry of `nodes`"
         )
     }
 }
@@ -88,12 +89,14 @@ mod tests {
     fn the_text_names_the_entries_and_blames_an_upgrade_only_if_the_program_has_changed() {
         let before = Program { version: 1, build: 0xa };
         for (now, equal_at, parts) in [
-            (before, 8, ["first at entry 9.", "not deterministic"]),
+            (before, 8, ["first at entry 9.", "same initial state"]),
             (Program { build: 0xb, ..before }, 3, ["entries 4 to 9.", "without a higher `VERSION`"]),
             (Program { version: 2, build: 0xb }, 0, ["entries 1 to 9.", "to version 2 (build 000000000000000b)"]),
         ] {
             let text = ChangedReplies::new(equal_at, 9, before, now).to_string();
-            assert!(parts.iter().all(|part| text.contains(part)) && text.ends_with("replies 9`"), "{text}");
+            assert!(parts.iter().all(|part| text.contains(part)), "{text}");
+            assert!(text.contains("`accept_changed_replies = 9`"), "{text}");
+            assert_eq!(text.contains("not deterministic"), now == before, "{text}");
             assert_eq!(text.contains("upgrade"), now != before, "{text}");
         }
     }

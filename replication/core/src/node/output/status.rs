@@ -481,21 +481,29 @@ pub struct PeerStatus {
 
 /// A reason why a node is not ready, other than lag in executing the log.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, thiserror::Error)]
-pub(crate) enum NotReady {
+pub enum NotReady {
+    /// The data directory has been rolled back.
     #[error("its store is stale")]
     StaleStore,
+    /// The node is fetching damaged data, from this entry on.
     #[error("it cannot read its data at entry {0}, and asks the other members for it")]
     Damaged(LogIndex),
+    /// The replica has diverged, and is being repaired.
     #[error("its state differs from that of the majority")]
     Diverged,
+    /// The replica has diverged, and an operator must decide which state is right.
     #[error("its state differs from that of a majority with another program, and may be the right one")]
     RepairHeld,
+    /// The service has panicked on this entry.
     #[error("its service has panicked on entry {0}")]
     Halted(LogIndex),
+    /// There is no leader, or the node does not hear it.
     #[error("it knows no leader")]
     NoLeader,
+    /// The node is joining.
     #[error("it has no vote yet")]
     NoVote,
+    /// The node is being removed.
     #[error("it is leaving the cluster")]
     Leaving,
 }

@@ -123,11 +123,14 @@ impl Restoration {
     /// next one.
     ///
     /// # Errors
-    /// See [`Self::append`].
+    /// [`StorageError::OpenFiles`], which says nothing about the journal. See also [`Self::append`].
     pub(crate) fn read(&mut self, now: Instant, journal: &mut dyn Journal) -> Result<(), StorageError> {
         self.restored.wal.measure_retained(&self.stored.log, journal);
         while let Some(Needed::Entry(index, _)) = self.needed() {
             let read = journal.read(index, read_cache::run_bytes(&self.config.limits.retention));
+            if let Err(error @ StorageError::OpenFiles(_)) = read {
+                return Err(error);
+            }
             if self.append(now, &self.readable(index, read))? == 0 {
                 break;
             }

@@ -534,7 +534,7 @@ impl Snapshots {
     pub(super) fn handle_disk_space(&mut self, now: Instant, space: DiskSpace, out: &mut Outbox) {
         if space.available < space.floor() {
             let detail = format!("{} bytes are free, which is below the floor of {}", space.available, space.floor());
-            out.stop(StorageError::Full(detail).into());
+            out.stop(StorageError::Full(detail.into()).into());
             return;
         }
 

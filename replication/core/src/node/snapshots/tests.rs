@@ -12,7 +12,7 @@ const DISK: DiskSpace = DiskSpace { available: 0, size: DiskSpace::SIZE_MIN };
 #[test]
 fn one_save_starts_when_the_wal_has_grown_and_the_next_after_a_backoff_if_it_fails() {
     assert!(!saves(&mut executed(2), START));
-    for error in [StorageError::Full(String::new()), StorageError::State(String::new())] {
+    for error in [StorageError::Full(String::new().into()), StorageError::State(String::new())] {
         let mut parts = executed(3);
         assert_eq!([START, START].map(|now| saves(&mut parts, now)), [true, false]);
         parts.snapshots.handle_not_saved(START, Some(error), &mut parts.out);

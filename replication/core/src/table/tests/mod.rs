@@ -82,11 +82,11 @@ impl Engine for MemoryEngine {
         let mut batch = Counted(self.contents.lock().unwrap().clone(), &self.written);
         write(&mut batch)?;
         if self.is_full.load(Ordering::Relaxed) {
-            return Err(StorageError::Full("no room".to_owned()));
+            return Err(StorageError::Full("no room".into()));
         }
         if let Some(store) = self.scrubbed.lock().unwrap().take() {
             self.is_damaged.store(true, Ordering::Relaxed);
-            return store.scrub().map(drop).map_err(|_| StorageError::Io("no such file".to_owned()));
+            return store.scrub().map(drop).map_err(|_| StorageError::Io("no such file".into()));
         }
         *self.contents.lock().unwrap() = batch.0;
         Ok(())

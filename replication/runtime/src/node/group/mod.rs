@@ -37,7 +37,7 @@ use super::data::Data;
 use super::error::{NodeError, StartError};
 use super::local::{Attachment, LocalReplica};
 use super::process::{Endpoint, NetworkChange, Process, REQUESTS};
-use super::role_watch::Publisher;
+use super::role_watch::{Publisher, Unready};
 use super::stale_store::StaleStoreMark;
 use super::stamp::Stamp;
 use crate::metrics::telemetry::{Recorder, Stopwatch};
@@ -313,6 +313,8 @@ impl Group {
             self.settle(now, process)?;
         }
         self.ready_until = self.node.ready_until();
+        let not_ready = if self.ready_until.is_none() { self.node.not_ready() } else { None };
+        self.publisher.explain(not_ready.map_or(Unready::Lagging, Unready::Protocol));
         Ok(())
     }
 

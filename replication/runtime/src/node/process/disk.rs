@@ -228,7 +228,7 @@ mod tests {
         fn write(&mut self, batch: &Persist) -> Result<(), StorageError> {
             let mut seen = self.seen.lock().unwrap();
             seen.push(batch.number);
-            if batch.number == self.fails_at { Err(StorageError::Io("full".to_owned())) } else { Ok(()) }
+            if batch.number == self.fails_at { Err(StorageError::Io("full".into())) } else { Ok(()) }
         }
 
         fn sync(&mut self) -> Result<(), StorageError> {
@@ -301,7 +301,7 @@ mod tests {
                 }
                 assert!(clock.now() < end, "no progress beyond batch {safe}");
             };
-            assert_eq!((error, safe), (StorageError::Io("full".to_owned()), fails_at - 1));
+            assert_eq!((error, safe), (StorageError::Io("full".into()), fails_at - 1));
         }
     }
 }

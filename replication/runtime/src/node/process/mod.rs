@@ -50,6 +50,9 @@ const CLIENT_BUDGET: usize = 512;
 /// Maximum number of datagrams read from one peer socket before the other sockets have their turn.
 const PEER_BUDGET: usize = 256;
 
+/// Returns the names and values of counters that a node adds to each of its status reports.
+pub type ExtraCounters = Box<dyn Fn() -> Vec<(String, u64)> + Send>;
+
 /// The keys and the open sockets of a process that is starting.
 pub struct Endpoint {
     entry: NodeEntry,
@@ -144,7 +147,7 @@ pub(super) struct Process {
     to_clients: TransmitBatch,
     has_news: bool,
     counters: LoopCounters,
-    process_counters: fn() -> Vec<(String, u64)>,
+    process_counters: ExtraCounters,
 }
 
 impl Process {
@@ -158,7 +161,7 @@ impl Process {
         boot_id: u64,
         journal: Option<DiskStorage>,
         tables: Option<Arc<Activity>>,
-        process_counters: fn() -> Vec<(String, u64)>,
+        process_counters: ExtraCounters,
     ) -> Result<Self, StartError> {
         let (secrets, clock, node) = (endpoint.secrets(), endpoint.clock(), me.node());
         let Endpoint { entry, sockets, attached, .. } = endpoint;

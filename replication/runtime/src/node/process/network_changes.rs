@@ -11,6 +11,7 @@ use hovercraft_config::names::{Found, Names};
 use hovercraft_config::{ClusterConfig, NodeEntry};
 use hovercraft_core::id::{MemberId, NodeId};
 use hovercraft_core::membership::{Addresses, Membership};
+use hovercraft_core::storage::is_out_of_descriptors;
 use hovercraft_multicast::fan_out::{Attachment, Route};
 use hovercraft_platform::network::InterfaceWatch;
 use r2p2::{Address, Instant};
@@ -109,8 +110,12 @@ impl NetworkChanges {
                     watch.has_changed(&mut |index| attached.iter_mut().for_each(|of| of.note_removed(index)));
                 if turns.next() == Some(0) || has_changed || is_urgent || before.as_ref() != Some(&others) {
                     let (peers, listeners) = before.insert(others);
+                    let Some(machine) = Machine::toward(peers) else {
+                        // Keeps the known addresses, and makes the next check scan again.
+                        before = None;
+                        return;
+                    };
                     attached.iter_mut().for_each(Attachment::renew);
-                    let machine = Machine::toward(peers);
                     // Behind a NAT, nodes of one host advertise an address that no interface has.
                     let is_here = |ip: &IpAddr| machine.may_have(*ip) || *ip == entry.peers.ip();
                     attached.iter().for_each(|attachment| attachment.set_loopback(listeners.iter().any(is_here)));
@@ -212,15 +217,17 @@ impl Machine {
         ip.is_loopback() || ip.is_unspecified() || self.ips.is_empty() || self.ips.contains(&ip)
     }
 
-    fn toward(peers: &[Address]) -> Self {
+    /// Scans the interfaces and routes. Returns `None` if the process is out of file descriptors.
+    fn toward(peers: &[Address]) -> Option<Self> {
+        let interfaces = match hovercraft_multicast::fan_out::interfaces() {
+            Err(error) if is_out_of_descriptors(&error) => return None,
+            interfaces => interfaces.unwrap_or_default(),
+        };
         let routes: Vec<Route> = peers.iter().filter_map(|peer| Route::to(*peer).ok()).collect();
-        let all = hovercraft_multicast::fan_out::interfaces()
-            .unwrap_or_default()
-            .into_iter()
-            .flat_map(|interface| interface.addresses);
+        let all = interfaces.into_iter().flat_map(|interface| interface.addresses);
         let mut ips: Vec<IpAddr> = all.collect();
         ips.sort_by_key(|ip| (routes.iter().all(|route| route.source != *ip), *ip));
-        Self { ips, packet_max: routes.iter().map(|route| route.packet_max).min().unwrap_or(usize::MAX) }
+        Some(Self { ips, packet_max: routes.iter().map(|route| route.packet_max).min().unwrap_or(usize::MAX) })
     }
 }
 

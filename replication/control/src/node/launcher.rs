@@ -1,0 +1,157 @@
+//! [`Launcher`]: starts one run of a node, from the check of its build to its network thread.
+
+use std::sync::Arc;
+use std::thread::JoinHandle;
+
+use hovercraft_admin::start::Startup;
+use hovercraft_config::{ClusterConfig, NodeEntry};
+use hovercraft_platform::thread::may_be_realtime;
+use hovercraft_runtime::metrics::of_part;
+use hovercraft_runtime::node::role_watch::Unready;
+use hovercraft_runtime::node::{
+    Driver, Endpoint, ExtraCounters, NodeError as RunError, Parts, Role, Stamp, StartError, service_thread,
+};
+use r2p2::Address;
+
+use super::factory::ServiceFactory;
+use super::fit;
+use super::identity::Unidentified;
+use super::lifecycle::Lifecycle;
+use crate::log_output;
+use crate::metrics::{MetricsListener, MetricsServer, Subject, SupervisorCounters};
+
+/// The network thread of one run. When it has ended, so have the run's other threads.
+pub(super) type Run = JoinHandle<Result<(), RunError>>;
+
+/// Everything that a start of a node needs.
+pub(super) struct Launcher {
+    config: ClusterConfig,
+    entry: NodeEntry,
+    name: String,
+    factory: ServiceFactory,
+    lifecycle: Arc<Lifecycle>,
+    /// The first run starts this server, which then also answers between runs.
+    metrics: Option<MetricsServer>,
+}
+
+impl Launcher {
+    /// Checks the configuration. Restarts must not repeat this: it opens sockets to find the machine's
+    /// addresses, so running out of file descriptors would make the configuration look invalid.
+    pub(super) fn new(
+        config: &ClusterConfig,
+        name: &str,
+        factory: ServiceFactory,
+        lifecycle: Arc<Lifecycle>,
+    ) -> Result<Self, StartError> {
+        let node = lifecycle.id();
+        let entry = fit::own_entry(config, node)?;
+        if let Some(warning) = config.memory_warning() {
+            tracing::warn!(%node, "{warning}");
+        }
+        if config.realtime && !may_be_realtime() {
+            tracing::warn!(
+                %node,
+                "realtime = true has no effect, because the system does not permit real-time priority; on Linux, run the node as \
+                 root, give the program the capability (`setcap cap_sys_nice+ep`), or raise the limit (`ulimit -r 1`)"
+            );
+        }
+        Ok(Self { config: config.clone(), entry, name: name.to_owned(), factory, lifecycle, metrics: None })
+    }
+
+    pub(super) fn metrics_address(&self) -> Option<Address> {
+        self.metrics.as_ref().map(MetricsServer::address)
+    }
+
+    pub(super) fn stop_metrics(&mut self) {
+        self.metrics = None;
+    }
+
+    /// Starts a run with a new copy of the service. Its sockets are open when this returns.
+    pub(super) fn start(&mut self) -> Result<Run, StartError> {
+        // `rehearse` repeats the steps that can fail, so a new one belongs there too.
+        let Self { config, entry, name, factory, lifecycle, metrics } = self;
+        let node = entry.node();
+        let service = factory.create(config).map_err(StartError::Service)?;
+        let versions = fit::versions_of(name, &*service)?;
+        let stamp = Stamp::new(config, node, &versions)?;
+        // No socket is open yet, so no datagram grows old during this check.
+        let service = fit::check_data(config, node, stamp.as_ref(), (service, &versions))?;
+
+        let endpoint = Endpoint::open(config, *entry)?;
+        let datapath = endpoint.datapath();
+        let listener = match (entry.metrics, &metrics) {
+            (Some(address), None) => Some(MetricsListener::bind(address)?),
+            _ => None,
+        };
+        let unidentified = Unidentified::read(config, entry, &versions)?;
+        let resumed = unidentified.resume()?;
+
+        lifecycle.stopper().attach(endpoint.waker());
+        let parts = Parts {
+            config: config.clone(),
+            service,
+            versions,
+            stamp,
+            publisher: lifecycle.roles().publisher(endpoint.clock()),
+            endpoint,
+            local: lifecycle.replica().clone(),
+            stopper: lifecycle.stopper().clone(),
+            process_counters: extra_counters(lifecycle),
+        };
+        let starting = Starting { unidentified, parts };
+        let realtime = config.realtime;
+        let run: Box<dyn FnOnce() -> Result<(), RunError> + Send> = match resumed {
+            Some(startup) => {
+                let driver = starting.assemble(startup)?;
+                Box::new(move || driver.run(realtime))
+            }
+            None => Box::new(move || starting.wait()?.map_or(Ok(()), |driver| driver.run(realtime))),
+        };
+
+        lifecycle.set_running();
+        if let Some(listener) = listener {
+            let replica = lifecycle.replica().clone();
+            let lifecycle = Arc::clone(lifecycle);
+            let outage = Box::new(move || lifecycle.outage());
+            *metrics = Some(listener.serve(Subject::Node(node), Some(replica), config.client_options(), outage)?);
+        }
+        let run = service_thread(format!("{node}-network")).spawn(run).map_err(StartError::Thread)?;
+        tracing::info!(%node, service = name, requests = %entry.requests, peers = %entry.peers, datapath, "node started");
+        Ok(run)
+    }
+}
+
+fn extra_counters(lifecycle: &Arc<Lifecycle>) -> ExtraCounters {
+    let lifecycle = Arc::clone(lifecycle);
+    Box::new(move || {
+        let own = SupervisorCounters { restarts: lifecycle.restarts() };
+        of_part("supervisor", own.iter()).chain(log_output::named_counters()).collect()
+    })
+}
+
+/// A node that has its parts, but no event loop yet.
+struct Starting {
+    unidentified: Unidentified,
+    parts: Parts,
+}
+
+impl Starting {
+    /// Waits until the node has an identity as a cluster member, and then builds its event loop.
+    /// Returns `None` if the node is asked to stop first.
+    fn wait(mut self) -> Result<Option<Driver>, StartError> {
+        let Parts { config, endpoint, publisher, stopper, .. } = &mut self.parts;
+        let mut keeps_waiting = || {
+            // A watchdog must not take the wait for a hang.
+            publisher.publish(Role::Follower, None);
+            publisher.explain(Unready::Waiting);
+            !stopper.is_requested()
+        };
+        let startup = self.unidentified.wait(config, endpoint, &mut keeps_waiting)?;
+        startup.map(|startup| self.assemble(startup)).transpose()
+    }
+
+    fn assemble(self, startup: Startup) -> Result<Driver, StartError> {
+        let store = self.unidentified.into_store()?;
+        Driver::new(self.parts, startup, store)
+    }
+}

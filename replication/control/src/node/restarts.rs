@@ -1,0 +1,124 @@
+//! Decides whether and when a node restarts after a failure: [`RestartPolicy`].
+
+use std::time::Duration;
+
+use hovercraft_config::Durability;
+use hovercraft_core::node::StopReason;
+use hovercraft_runtime::node::{NodeError as RunError, StartError};
+use r2p2::Instant;
+
+/// Maximum number of immediate restarts to repair damaged data within `REPAIRS_WITHIN`. A disk that
+/// damages data more often needs an operator.
+const REPAIRS_MAX: usize = 3;
+const REPAIRS_WITHIN: Duration = Duration::from_secs(600);
+
+/// Delay after a first failure. It doubles with each further one, up to `BACKOFF_MAX`.
+const BACKOFF_MIN: Duration = Duration::from_millis(100);
+const BACKOFF_MAX: Duration = Duration::from_secs(10);
+/// Time without a failure after which the delay is `BACKOFF_MIN` again.
+const STABLE_AFTER: Duration = Duration::from_secs(60);
+
+/// What a node does after a failure for which the shipped systemd unit would restart its process.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum OnFailure {
+    /// It restarts with a backoff. An embedded node does this, because its process lives on.
+    Restart,
+    /// It stops, so that its process can exit and leave the restart to a process supervisor.
+    Stop,
+}
+
+/// What follows a failed run.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Next {
+    /// The next start is the remedy, so it follows immediately. The text is for the log.
+    Recover(&'static str),
+    /// The next start may succeed once something outside the node has changed.
+    Retry(Duration),
+    Stop,
+}
+
+/// The recent failures of a node, from which follows what it does after the next one.
+#[derive(Debug)]
+pub(super) struct RestartPolicy {
+    on_failure: OnFailure,
+    durability: Durability,
+    repairs: Vec<Instant>,
+    backoff: Duration,
+    failed_at: Instant,
+}
+
+impl RestartPolicy {
+    pub(super) fn new(on_failure: OnFailure, durability: Durability) -> Self {
+        Self { on_failure, durability, repairs: Vec::new(), backoff: BACKOFF_MIN, failed_at: Instant::ZERO }
+    }
+
+    /// Records that a run has failed, and returns what follows.
+    pub(super) fn after(&mut self, now: Instant, error: &RunError) -> Next {
+        self.repairs.retain(|at| now.since(*at) < REPAIRS_WITHIN);
+        match error {
+            RunError::Stopped(StopReason::StaleStore { .. }) => {
+                Next::Recover("the store is stale, so the node restarts and joins as a new member")
+            }
+            RunError::Stopped(StopReason::OtherIncarnation { .. }) if self.durability != Durability::Memory => {
+                Next::Recover("this data directory is superseded, so the node asks to be admitted again")
+            }
+            RunError::Start(StartError::DataAppeared(_)) => {
+                Next::Recover("the data directory has got data, with which the node starts again")
+            }
+            RunError::Start(StartError::Config(_)) => Next::Stop,
+            _ if error.is_incompatible() => Next::Stop,
+            _ if error.is_damage() && self.repairs.len() < REPAIRS_MAX => {
+                self.repairs.push(now);
+                Next::Recover("the node starts again to repair its data. Check the disk")
+            }
+            _ => match self.on_failure {
+                OnFailure::Restart => Next::Retry(self.next_delay(now)),
+                OnFailure::Stop => Next::Stop,
+            },
+        }
+    }
+
+    fn next_delay(&mut self, now: Instant) -> Duration {
+        let delay = if now.since(self.failed_at) >= STABLE_AFTER { BACKOFF_MIN } else { self.backoff };
+        self.failed_at = now;
+        self.backoff = (delay * 2).min(BACKOFF_MAX);
+        delay
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use hovercraft_core::storage::StorageError;
+
+    use super::*;
+
+    fn stopped_by(error: StorageError) -> RunError {
+        StopReason::Storage(error).into()
+    }
+
+    #[test]
+    fn the_delay_doubles_up_to_its_cap_and_is_reset_by_a_stable_run() {
+        let mut policy = RestartPolicy::new(OnFailure::Restart, Durability::Sync);
+        let full = stopped_by(StorageError::Full("the WAL".into()));
+        for millis in [100, 200, 400, 800, 1600, 3200, 6400, 10_000, 10_000] {
+            assert_eq!(policy.after(Instant::ZERO, &full), Next::Retry(Duration::from_millis(millis)));
+        }
+        assert_eq!(policy.after(Instant::ZERO + STABLE_AFTER, &full), Next::Retry(BACKOFF_MIN));
+    }
+
+    #[test]
+    fn frequent_damage_counts_as_an_ordinary_failure_and_an_incompatible_build_is_final() {
+        let damage = stopped_by(StorageError::Damaged("a page".into()));
+        for (on_failure, ordinary) in [(OnFailure::Restart, Next::Retry(BACKOFF_MIN)), (OnFailure::Stop, Next::Stop)] {
+            let mut policy = RestartPolicy::new(on_failure, Durability::Sync);
+            for _ in 0..REPAIRS_MAX {
+                assert!(matches!(policy.after(Instant::ZERO, &damage), Next::Recover(_)));
+            }
+            assert_eq!(policy.after(Instant::ZERO, &damage), ordinary);
+            assert!(matches!(policy.after(Instant::ZERO + REPAIRS_WITHIN, &damage), Next::Recover(_)));
+
+            let newer = stopped_by(StorageError::Version { found: 2, known: 1 });
+            assert_eq!(policy.after(Instant::ZERO + REPAIRS_WITHIN, &newer), Next::Stop);
+        }
+    }
+}
