@@ -79,7 +79,8 @@
 //! | Subject | Page | Items |
 //! |---|---|---|
 //! | A first service | `docs/guide/tutorial.md` | [`Service`] |
-//! | Determinism, timers, sessions, clients | `docs/guide/services.md` | [`Context`], [`client`] |
+//! | Determinism, timers, sessions | `docs/guide/services.md` | [`Context`] |
+//! | A node inside your application | `docs/guide/embedding.md` | [`node`], [`client`] |
 //! | State on disk | `docs/guide/tables.md` | [`Table`], [`MigratingTable`] |
 //! | Long requests | `docs/guide/parallel.md` | [`service::ParallelService`] |
 //! | New versions of a service | `docs/guide/upgrading.md` | [`Service::VERSION`], [`Migration`] |

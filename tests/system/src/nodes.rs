@@ -93,8 +93,9 @@ impl Nodes {
         self.launch(id, &mut command);
     }
 
+    /// Starts the process of a node with a complete command, such as that of an application that embeds it.
     #[track_caller]
-    fn launch(&mut self, id: u16, command: &mut Command) {
+    pub fn launch(&mut self, id: u16, command: &mut Command) {
         assert!(!self.is_running(id), "node {id} runs already");
         let node = Process::launch(Role::Node(id), command, &self.directory);
         self.running.insert(id, node.expect("the process can be started"));

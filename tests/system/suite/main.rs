@@ -34,6 +34,7 @@ mod samples;
 mod scale;
 #[cfg(target_os = "linux")]
 mod security;
+mod shop;
 mod sim;
 mod stale_stores;
 mod tables;
