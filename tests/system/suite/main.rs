@@ -35,6 +35,7 @@ mod samples;
 mod scale;
 #[cfg(target_os = "linux")]
 mod security;
+mod shop;
 mod sim;
 mod stale_stores;
 mod tables;
