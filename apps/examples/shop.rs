@@ -313,8 +313,8 @@ async fn serve(args: Serve) -> anyhow::Result<()> {
     tokio::spawn(deliver_while_leader(node.clone(), operator, settings.webhook));
 
     // Customers share a client with its own key, so no mistake in a handler can make them operators.
-    let web_config = ClusterConfig { key_file: Some(settings.web_key), ..settings.hovercraft };
-    let client = AsyncClient::connect(&ClientOptions { acts_for: ActsFor::Anyone, ..web_config.client_options() })?;
+    let options = settings.hovercraft.client_options().with_key_file(settings.web_key);
+    let client = AsyncClient::connect(&ClientOptions { acts_for: ActsFor::Anyone, ..options })?;
     let router = Router::new()
         .route("/items/{item}", get(get_stock))
         .route("/items/{item}/holds", post(place_hold))

@@ -1,6 +1,7 @@
 //! [`ClientOptions`]: the part of the configuration that a client needs.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use hovercraft_core::client::{AROUND_GATEWAY_AFTER, Contacts, Endpoint, Receivers};
@@ -115,6 +116,15 @@ pub enum Frontend {
 }
 
 impl ClientOptions {
+    /// Makes the client authenticate with the key in `path` instead of the configuration's `key_file`.
+    ///
+    /// A process that embeds a node uses this to give its users a client key, because the node's key is
+    /// also the operator's. The file is read when the client connects, and again when it is replaced.
+    #[must_use]
+    pub fn with_key_file(self, path: impl Into<PathBuf>) -> Self {
+        Self { keys: KeySource::File(path.into()), ..self }
+    }
+
     /// Returns a copy of these options for requesting reports from nodes. It raises `reply_max`,
     /// because a report may be longer than the replies of the service.
     #[doc(hidden)]
