@@ -47,7 +47,8 @@ use crate::config::Address;
 /// | Failure | What the node does |
 /// |---|---|
 /// | Damaged or outdated data | Restarts immediately, and fetches the data from the other members |
-/// | An [incompatible](NodeErrorKind::Incompatible) build | Stops; [`stopped`](Self::stopped) returns the error |
+/// | An [incompatible](NodeErrorKind::Incompatible) build, or [removal](NodeErrorKind::Removed) | Stops; [`stopped`](Self::stopped) returns the error |
+/// | Any failure of a single node without a `data_dir` | Stops, because its state is lost |
 /// | Anything else, such as a full disk | Restarts after a delay that doubles from 100 ms to 10 s |
 ///
 /// # Dropping
@@ -152,8 +153,8 @@ impl<S> Node<S> {
     /// Whether this node has neither stopped for good nor hangs. Use it for a liveness probe.
     ///
     /// Each call pings the node's network thread without waiting for it. The node hangs if a ping has
-    /// been unanswered for 30 s, so only repeated calls detect that. A node that is restarting, or
-    /// waiting for other nodes, is live.
+    /// been unanswered for 30 s, so only repeated calls detect that. A node that waits for other
+    /// nodes is live, and so is one whose restart has taken less than ten minutes.
     pub fn is_live(&self) -> bool {
         self.supervisor.is_live()
     }
@@ -228,9 +229,11 @@ impl<S> Node<S> {
 impl<S: Interface> Node<S> {
     /// Executes a read on this node's own replica, whose state may be stale.
     ///
-    /// The read sees only committed writes, and never an older state than the reads before it. It is
-    /// usually at most one heartbeat behind. But a node that is cut off keeps answering, so there
-    /// is no bound. To see a client's own writes, use [`read_stale_after`](Self::read_stale_after).
+    /// The read sees only committed writes. It sees no older state than the reads before it, unless the
+    /// node has lost its log meanwhile. The replica is usually at most one heartbeat behind, but a node
+    /// that is cut off keeps answering, so there is no bound.
+    ///
+    /// To see a client's own writes, use [`read_stale_after`](Self::read_stale_after).
     ///
     /// In `query`, the context has no client, and its time is that of the latest log entry.
     ///

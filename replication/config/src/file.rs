@@ -27,7 +27,17 @@ struct Shared<T> {
 
 impl File {
     pub(crate) fn parse(text: &str) -> Result<Self, Problem> {
-        Ok(Self { root: text.parse().map_err(syntax)?, text: Some(text.to_owned()) })
+        let file = Self { root: text.parse().map_err(syntax)?, text: Some(text.to_owned()) };
+
+        // A file that is only half converted would lose its durability unnoticed.
+        let is_unset = |section: &Table| !section.contains_key("data_dir") && !section.contains_key("durability");
+        if file.root.contains_key("data_dir") && file.section().is_some_and(is_unset) {
+            tracing::warn!(
+                "`data_dir` is outside the [{SECTION}] table, so nodes ignore it and keep their data only in memory; \
+                 move it into the table, or set `durability = \"memory\"` there"
+            );
+        }
+        Ok(file)
     }
 
     /// Returns the `[hovercraft]` table if there is one, and otherwise the whole file.

@@ -46,7 +46,9 @@ pub enum NodeErrorKind {
     Resources,
     /// The service has called `stop_node`, or failed in a way from which only a restart recovers.
     Service,
-    /// The cluster has removed the node, or does not accept its data.
+    /// An operator has removed the node from the cluster.
+    Removed,
+    /// The cluster does not accept the node with its present data.
     Membership,
     /// A thread of the node, or the function that creates the service, has panicked.
     Panicked,
@@ -75,6 +77,7 @@ impl NodeError {
             RunError::Apply(_) => NodeErrorKind::Service,
             RunError::Stopped(StopReason::Storage(error)) => kind_of_storage(error),
             RunError::Stopped(StopReason::CannotSkip { .. } | StopReason::HasExecuted { .. }) => NodeErrorKind::Service,
+            RunError::Stopped(StopReason::Removed { .. }) => NodeErrorKind::Removed,
             RunError::Stopped(_) => NodeErrorKind::Membership,
             RunError::Sockets(_) => NodeErrorKind::Network,
             RunError::Panicked { .. } => NodeErrorKind::Panicked,
@@ -146,6 +149,7 @@ impl fmt::Display for NodeErrorKind {
             Self::Storage => "storage error",
             Self::Resources => "out of file descriptors or threads",
             Self::Service => "service failure",
+            Self::Removed => "removed from the cluster",
             Self::Membership => "not accepted by the cluster",
             Self::Panicked => "panic",
             Self::Stopped => "asked to stop",

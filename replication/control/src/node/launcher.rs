@@ -112,7 +112,8 @@ impl Launcher {
         if let Some(listener) = listener {
             let replica = lifecycle.replica().clone();
             let lifecycle = Arc::clone(lifecycle);
-            let outage = Box::new(move || lifecycle.outage());
+            // A stalled restart is no excuse for silence, so `/livez` fails then.
+            let outage = Box::new(move || lifecycle.outage().filter(|_| lifecycle.stalled_for().is_zero()));
             *metrics = Some(listener.serve(Subject::Node(node), Some(replica), config.client_options(), outage)?);
         }
         let run = service_thread(format!("{node}-network")).spawn(run).map_err(StartError::Thread)?;

@@ -12,6 +12,10 @@ use r2p2_udp::Clock;
 
 use super::error::NodeError;
 
+/// Time that a restart may take before it counts as stalled. It reads the WAL and a snapshot, and
+/// reports no progress meanwhile.
+const START_MAX: Duration = Duration::from_secs(600);
+
 /// What the supervisor thread shares with the handles and the metrics server of its node.
 #[derive(Debug)]
 pub(super) struct Lifecycle {
@@ -34,7 +38,9 @@ struct State {
 #[derive(Debug)]
 enum Phase {
     /// The node is loading its data, or waits to do so.
-    Starting,
+    Starting {
+        since: Instant,
+    },
     /// The network thread runs. The probe is the oldest one that it may not have answered.
     Running(Option<Probe>),
     Stopped(Result<(), NodeError>),
@@ -49,14 +55,15 @@ struct Probe {
 
 impl Lifecycle {
     pub(super) fn new(id: NodeId) -> Self {
+        let clock = Clock::new();
         Self {
             id,
             roles: RoleWatch::default(),
             replica: LocalReplica::new(),
             stopper: Stopper::default(),
-            clock: Clock::new(),
+            clock,
             restarts: AtomicU64::new(0),
-            state: Mutex::new(State { phase: Phase::Starting, last_error: None }),
+            state: Mutex::new(State { phase: Phase::Starting { since: clock.now() }, last_error: None }),
         }
     }
 
@@ -81,7 +88,7 @@ impl Lifecycle {
     }
 
     pub(super) fn set_restarting(&self, error: NodeError) {
-        *self.lock() = State { phase: Phase::Starting, last_error: Some(error) };
+        *self.lock() = State { phase: Phase::Starting { since: self.clock.now() }, last_error: Some(error) };
         self.restarts.fetch_add(1, Ordering::Release);
     }
 
@@ -101,7 +108,7 @@ impl Lifecycle {
     pub(super) fn outcome(&self) -> Option<Result<(), NodeError>> {
         match &self.lock().phase {
             Phase::Stopped(outcome) => Some(outcome.clone()),
-            Phase::Starting | Phase::Running(_) => None,
+            Phase::Starting { .. } | Phase::Running(_) => None,
         }
     }
 
@@ -120,8 +127,8 @@ impl Lifecycle {
         let state = self.lock();
         Some(match (&state.phase, &state.last_error) {
             (Phase::Running(_), _) => return None,
-            (Phase::Starting, None) => "it is starting".to_owned(),
-            (Phase::Starting, Some(error)) => format!("it is restarting after a failure: {}", error.kind()),
+            (Phase::Starting { .. }, None) => "it is starting".to_owned(),
+            (Phase::Starting { .. }, Some(error)) => format!("it is restarting after a failure: {}", error.kind()),
             (Phase::Stopped(Ok(())), _) => "it has stopped".to_owned(),
             (Phase::Stopped(Err(error)), _) => format!("it has stopped after a failure: {}", error.kind()),
         })
@@ -130,8 +137,12 @@ impl Lifecycle {
     /// Probes the network thread, and returns for how long it has not answered earlier probes.
     pub(super) fn stalled_for(&self) -> Duration {
         let mut state = self.lock();
-        let Phase::Running(oldest) = &mut state.phase else { return Duration::ZERO };
         let now = self.clock.now();
+        let oldest = match &mut state.phase {
+            Phase::Running(oldest) => oldest,
+            Phase::Starting { since } => return now.since(*since + START_MAX),
+            Phase::Stopped(_) => return Duration::ZERO,
+        };
         let turns = self.roles.turns();
         let probe = oldest.filter(|probe| probe.turns == turns).unwrap_or(Probe { sent_at: now, turns });
         *oldest = Some(probe);
@@ -154,7 +165,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_running_node_is_stalled_until_its_next_iteration_and_a_restarting_one_never_is() {
+    fn a_running_node_is_stalled_until_its_next_iteration_and_a_restarting_one_gets_time() {
         let lifecycle = Lifecycle::new(NodeId(1));
         let mut publisher = lifecycle.roles().publisher(Clock::new());
         lifecycle.set_running();

@@ -2,7 +2,8 @@
 
 use std::time::Duration;
 
-use hovercraft_config::Durability;
+use hovercraft_config::{ClusterConfig, Durability};
+use hovercraft_core::config::Mode;
 use hovercraft_core::node::StopReason;
 use hovercraft_runtime::node::{NodeError as RunError, StartError};
 use r2p2::Instant;
@@ -42,14 +43,26 @@ pub(super) enum Next {
 pub(super) struct RestartPolicy {
     on_failure: OnFailure,
     durability: Durability,
+    /// Whether the state exists only in this node's memory, so that a restart would lose it unnoticed.
+    is_only_copy: bool,
     repairs: Vec<Instant>,
     backoff: Duration,
     failed_at: Instant,
 }
 
 impl RestartPolicy {
-    pub(super) fn new(on_failure: OnFailure, durability: Durability) -> Self {
-        Self { on_failure, durability, repairs: Vec::new(), backoff: BACKOFF_MIN, failed_at: Instant::ZERO }
+    pub(super) fn new(on_failure: OnFailure, config: &ClusterConfig) -> Self {
+        let durability = config.durability();
+        let is_alone = config.mode == Mode::Unreplicated || config.nodes.len() == 1;
+        let is_only_copy = is_alone && durability == Durability::Memory;
+        Self {
+            on_failure,
+            durability,
+            is_only_copy,
+            repairs: Vec::new(),
+            backoff: BACKOFF_MIN,
+            failed_at: Instant::ZERO,
+        }
     }
 
     /// Records that a run has failed, and returns what follows.
@@ -65,8 +78,10 @@ impl RestartPolicy {
             RunError::Start(StartError::DataAppeared(_)) => {
                 Next::Recover("the data directory has got data, with which the node starts again")
             }
+            // With `join`, a restart would undo the operator's decision.
+            RunError::Stopped(StopReason::Removed { .. }) => Next::Stop,
             RunError::Start(StartError::Config(_)) => Next::Stop,
-            _ if error.is_incompatible() => Next::Stop,
+            _ if error.is_incompatible() || self.is_only_copy => Next::Stop,
             _ if error.is_damage() && self.repairs.len() < REPAIRS_MAX => {
                 self.repairs.push(now);
                 Next::Recover("the node starts again to repair its data. Check the disk")
@@ -88,6 +103,8 @@ impl RestartPolicy {
 
 #[cfg(test)]
 mod tests {
+    use hovercraft_config::LocalPorts;
+    use hovercraft_core::id::{Incarnation, MemberId, NodeId};
     use hovercraft_core::storage::StorageError;
 
     use super::*;
@@ -96,9 +113,30 @@ mod tests {
         StopReason::Storage(error).into()
     }
 
+    fn durable() -> ClusterConfig {
+        ClusterConfig { durability: Some(Durability::Sync), ..ClusterConfig::default() }
+    }
+
+    #[test]
+    fn a_node_with_the_only_copy_of_the_state_does_not_restart_empty() {
+        let panic = RunError::Panicked { node: NodeId(1), thread: "network" };
+        let next = |config| RestartPolicy::new(OnFailure::Restart, &config).after(Instant::ZERO, &panic);
+
+        assert_eq!(next(ClusterConfig { mode: Mode::Unreplicated, ..ClusterConfig::default() }), Next::Stop);
+        assert_eq!(next(ClusterConfig::local(1, &LocalPorts::from_base(9000))), Next::Stop);
+        assert_eq!(next(ClusterConfig::default()), Next::Retry(BACKOFF_MIN));
+    }
+
+    #[test]
+    fn a_removed_node_stays_away() {
+        let removed = StopReason::Removed { by: NodeId(2), me: MemberId::new(NodeId(1), Incarnation(1)) };
+        let mut policy = RestartPolicy::new(OnFailure::Restart, &durable());
+        assert_eq!(policy.after(Instant::ZERO, &removed.into()), Next::Stop);
+    }
+
     #[test]
     fn the_delay_doubles_up_to_its_cap_and_is_reset_by_a_stable_run() {
-        let mut policy = RestartPolicy::new(OnFailure::Restart, Durability::Sync);
+        let mut policy = RestartPolicy::new(OnFailure::Restart, &durable());
         let full = stopped_by(StorageError::Full("the WAL".into()));
         for millis in [100, 200, 400, 800, 1600, 3200, 6400, 10_000, 10_000] {
             assert_eq!(policy.after(Instant::ZERO, &full), Next::Retry(Duration::from_millis(millis)));
@@ -110,7 +148,7 @@ mod tests {
     fn frequent_damage_counts_as_an_ordinary_failure_and_an_incompatible_build_is_final() {
         let damage = stopped_by(StorageError::Damaged("a page".into()));
         for (on_failure, ordinary) in [(OnFailure::Restart, Next::Retry(BACKOFF_MIN)), (OnFailure::Stop, Next::Stop)] {
-            let mut policy = RestartPolicy::new(on_failure, Durability::Sync);
+            let mut policy = RestartPolicy::new(on_failure, &durable());
             for _ in 0..REPAIRS_MAX {
                 assert!(matches!(policy.after(Instant::ZERO, &damage), Next::Recover(_)));
             }

@@ -69,7 +69,7 @@ impl Supervisor {
 
         let run = launcher.start().map_err(failed)?;
         let metrics_address = launcher.metrics_address();
-        let policy = RestartPolicy::new(on_failure, config.durability());
+        let policy = RestartPolicy::new(on_failure, config);
         let supervision = Supervision { launcher, policy, lifecycle: Arc::clone(&lifecycle), clock: Clock::new() };
         hand_over.send((supervision, run)).expect("the supervisor thread waits for this");
         Ok(Self {
@@ -127,7 +127,7 @@ impl Supervisor {
     }
 
     /// Wakes the network thread, and returns for how long it has not reacted to earlier calls. That is
-    /// zero if it has made progress since the last call, or if the node is restarting.
+    /// zero if it has made progress since the last call, and for the first ten minutes of a restart.
     pub fn stalled_for(&self) -> Duration {
         self.lifecycle.stalled_for()
     }

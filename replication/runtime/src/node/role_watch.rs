@@ -265,14 +265,18 @@ impl Waiter {
         if let Some(result) = check(&state) {
             return Poll::Ready(result);
         }
-        state.wakers.insert(self.id, context.waker().clone());
+        let replaced = state.wakers.insert(self.id, context.waker().clone());
+        // Dropping a waker can drop its task, and so another waiter.
+        drop(state);
+        drop(replaced);
         Poll::Pending
     }
 }
 
 impl Drop for Waiter {
     fn drop(&mut self) {
-        self.shared.lock().wakers.remove(&self.id);
+        // The waker is dropped after the lock, as in `poll`.
+        let _waker = self.shared.lock().wakers.remove(&self.id);
     }
 }
 

@@ -145,6 +145,7 @@ pub(crate) fn add_node(totals: &mut CounterTotals, node: &Node, applier: &Applie
     let applier = applier.counters();
     let more = [
         ("writes_applied", applier.writes_applied),
+        ("local_reads_executed", applier.local_reads_executed),
         ("writes_over_quota", applier.writes_over_quota),
         ("requests_on_workers", twin.map_or(0, |twin| twin.applier().counters().requests_on_workers)),
         ("queries", applier.reads_executed),
