@@ -1,9 +1,10 @@
 //! The web shop of apps/examples: three processes that each embed a node.
 
 use std::collections::BTreeSet;
+use std::ffi::OsStr;
 use std::fs;
-use std::net::{Ipv4Addr, TcpListener};
-use std::path::Path;
+use std::net::{Ipv4Addr, TcpListener, TcpStream};
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
@@ -92,6 +93,34 @@ fn a_retry_holds_one_item_and_a_hold_expires() {
     assert_eq!(receiver.orders(), BTreeSet::from([id]));
 }
 
+#[test]
+fn nodes_recover_when_idle_connections_have_used_up_all_file_descriptors() {
+    const OPEN_FILES: usize = 128;
+
+    let receiver = Receiver::start();
+    let mut shop = Shop::start(&receiver.url);
+    let web = shop.web.clone();
+    for id in IDS {
+        shop.nodes.stop(id);
+        shop.serve_with_limit(id, OPEN_FILES);
+        web.wait_until_ready(id);
+    }
+    shop.restock("tea", 1);
+
+    let addresses = IDS.iter().flat_map(|id| [web.address(*id); OPEN_FILES]);
+    let idle: Vec<_> = addresses.map(|address| TcpStream::connect(address).unwrap()).collect();
+    until("a node has failed to save a checkpoint", || {
+        shop.run(&["cluster", "snapshot", "--config", "shop.toml", "--timeout", "1"]);
+        IDS.iter().any(|id| shop.nodes.log(*id).contains("out of file descriptors"))
+    });
+
+    drop(idle);
+    for id in IDS {
+        web.wait_until_ready(id);
+    }
+    order_tea(&web, 1, 0);
+}
+
 /// The processes of the shop. They run in the directory that has their configuration and keys.
 struct Shop {
     nodes: Nodes,
@@ -136,20 +165,34 @@ impl Shop {
         fs::write(self.nodes.directory().join("shop.toml"), self.settings.to_string()).unwrap();
     }
 
-    fn command(&self) -> Command {
-        let mut command = Command::new(program().with_file_name("shop-under-test"));
+    fn binary() -> PathBuf {
+        program().with_file_name("shop-under-test")
+    }
+
+    fn command(&self, binary: impl AsRef<OsStr>) -> Command {
+        let mut command = Command::new(binary);
         command.current_dir(self.nodes.directory()).env("NO_PROXY", "127.0.0.1").env("no_proxy", "127.0.0.1");
         command
     }
 
     fn run(&self, args: &[&str]) -> Finished {
-        let mut command = self.command();
+        let mut command = self.command(Self::binary());
         command.args(args);
         finish(command, b"")
     }
 
     fn serve(&mut self, id: u16) {
-        let mut command = self.command();
+        self.launch(id, self.command(Self::binary()));
+    }
+
+    /// Like `serve`, with a hard limit on open files.
+    fn serve_with_limit(&mut self, id: u16, open_files: usize) {
+        let mut shell = self.command("sh");
+        shell.args(["-c", &format!("ulimit -n {open_files}; exec \"$0\" \"$@\"")]).arg(Self::binary());
+        self.launch(id, shell);
+    }
+
+    fn launch(&mut self, id: u16, mut command: Command) {
         command.args(["serve", "--id", &id.to_string(), "--listen", self.web.address(id)]);
         self.nodes.launch(id, &mut command);
     }

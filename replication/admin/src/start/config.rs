@@ -27,7 +27,7 @@ pub struct StartConfig {
     /// Addresses of all nodes in the configuration.
     pub configured: BTreeMap<NodeId, Addresses>,
     /// Whether the node asks to join the cluster even if the membership does not list this node
-    /// with its current address (`--join`).
+    /// with its current address (`join`).
     pub join: bool,
     /// Whether the node stays a learner if the group adds it.
     pub learner: bool,

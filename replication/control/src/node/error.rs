@@ -9,7 +9,7 @@ use hovercraft_core::id::NodeId;
 use hovercraft_core::node::StopReason;
 use hovercraft_core::storage::{StorageError, is_out_of_descriptors};
 use hovercraft_runtime::metrics::MetricsError;
-use hovercraft_runtime::node::{NodeError as RunError, StartError};
+use hovercraft_runtime::node::{RunError, StartError};
 
 /// The reason why a node could not start, or has stopped.
 ///

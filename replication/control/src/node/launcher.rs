@@ -9,7 +9,7 @@ use hovercraft_platform::thread::may_be_realtime;
 use hovercraft_runtime::metrics::of_part;
 use hovercraft_runtime::node::role_watch::Unready;
 use hovercraft_runtime::node::{
-    Driver, Endpoint, ExtraCounters, NodeError as RunError, Parts, Role, Stamp, StartError, service_thread,
+    Driver, Endpoint, ExtraCounters, Parts, Role, RunError, Stamp, StartError, service_thread,
 };
 use r2p2::Address;
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use hovercraft_config::{ClusterConfig, Durability};
 use hovercraft_core::config::Mode;
 use hovercraft_core::node::StopReason;
-use hovercraft_runtime::node::{NodeError as RunError, StartError};
+use hovercraft_runtime::node::{RunError, StartError};
 use r2p2::Instant;
 
 /// Maximum number of immediate restarts to repair damaged data within `REPAIRS_WITHIN`. A disk that

@@ -8,9 +8,7 @@ use std::time::Duration;
 use hovercraft_config::ClusterConfig;
 use hovercraft_core::id::{GroupId, NodeId};
 use hovercraft_platform::process::raise_open_files;
-use hovercraft_runtime::node::{
-    LocalReplica, NodeError as RunError, RoleChanges, StartError, block_on, service_thread,
-};
+use hovercraft_runtime::node::{LocalReplica, RoleChanges, RunError, StartError, block_on, service_thread};
 use r2p2::Address;
 use r2p2_udp::{Clock, Waker};
 

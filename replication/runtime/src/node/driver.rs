@@ -12,7 +12,7 @@ use hovercraft_platform::thread::run_soon;
 use r2p2::Instant;
 
 use super::data;
-use super::error::{NodeError, StartError};
+use super::error::{RunError, StartError};
 use super::group::Group;
 use super::local::LocalReplica;
 use super::process::{Endpoint, ExtraCounters, Process};
@@ -91,7 +91,7 @@ impl Driver {
     }
 
     /// Runs until the node is asked to stop or fails.
-    pub fn run(mut self, realtime: bool) -> Result<(), NodeError> {
+    pub fn run(mut self, realtime: bool) -> Result<(), RunError> {
         // Other nodes wait for this thread's votes and acknowledgements.
         run_soon(realtime);
         let result = self.turns();
@@ -101,7 +101,7 @@ impl Driver {
         result.and(self.process.finish()).and(self.group.finish())
     }
 
-    fn turns(&mut self) -> Result<(), NodeError> {
+    fn turns(&mut self) -> Result<(), RunError> {
         while !self.may_stop()? {
             let (process, group) = (&mut self.process, &mut self.group);
             // Poll process exits before reading the sockets, but deliver them after the packets.
@@ -127,7 +127,7 @@ impl Driver {
     /// Advances a requested shutdown, and returns whether the node may stop now. The node first
     /// persists a hash of its latest results, against which it can check the log replay after a
     /// restart. It then transfers leadership if it is the leader. Each step has a deadline.
-    fn may_stop(&mut self) -> Result<bool, NodeError> {
+    fn may_stop(&mut self) -> Result<bool, RunError> {
         if !self.stopper.is_requested() {
             return Ok(false);
         }

@@ -120,7 +120,7 @@ impl StartError {
 /// Reason why one run of a node ended without a request to stop. The supervisor in `hovercraft-control`
 /// decides whether another run follows.
 #[derive(Debug, thiserror::Error)]
-pub enum NodeError {
+pub enum RunError {
     /// The node had to wait until a cluster made it a member, and then failed to start.
     #[error(transparent)]
     Start(#[from] StartError),
@@ -149,7 +149,7 @@ pub enum NodeError {
     },
 }
 
-impl NodeError {
+impl RunError {
     /// Whether the node stopped because its disk is full. Start it again after a pause: a start
     /// frees what it can, and succeeds once there is enough space.
     pub fn is_disk_full(&self) -> bool {
@@ -201,7 +201,7 @@ mod tests {
             (RestoreError::Read("no access".into()), false),
         ] {
             assert_eq!(StartError::Restore(error.clone()).is_incompatible(), is_incompatible, "{error}");
-            assert_eq!(NodeError::Restore(error.clone()).is_incompatible(), is_incompatible, "{error}");
+            assert_eq!(RunError::Restore(error.clone()).is_incompatible(), is_incompatible, "{error}");
         }
     }
 }

@@ -34,7 +34,7 @@ use snapshot_store::SnapshotThread;
 use status_requests::StatusRequests;
 
 use super::data::Data;
-use super::error::{NodeError, StartError};
+use super::error::{RunError, StartError};
 use super::local::{Attachment, LocalReplica};
 use super::process::{Endpoint, NetworkChange, Process, REQUESTS};
 use super::role_watch::{Publisher, Unready};
@@ -227,7 +227,7 @@ impl Group {
     /// work.
     ///
     /// If only datagrams have arrived since the last call, does only the work that they cause.
-    pub(super) fn advance(&mut self, mut now: Instant, process: &mut Process) -> Result<Instant, NodeError> {
+    pub(super) fn advance(&mut self, mut now: Instant, process: &mut Process) -> Result<Instant, RunError> {
         // This precedes the timers, so that a read that has finished does not time out.
         if self.local.has_events() {
             self.take_local_events(now);
@@ -289,7 +289,7 @@ impl Group {
     /// Answers the waiting status requests, once the applier has delivered its part of the status
     /// or the wait for it has timed out.
     #[inline(never)]
-    fn answer_status_requests(&mut self, now: Instant, process: &mut Process) -> Result<(), NodeError> {
+    fn answer_status_requests(&mut self, now: Instant, process: &mut Process) -> Result<(), RunError> {
         if !self.status_requests.are_due(now, self.execution.take_report()) {
             return Ok(());
         }
@@ -306,7 +306,7 @@ impl Group {
     /// Runs the checks that do not depend on operations. It reports addresses at which nothing
     /// arrives, probes network paths, and updates the node's readiness.
     #[inline(never)]
-    fn look_around(&mut self, now: Instant, process: &mut Process) -> Result<(), NodeError> {
+    fn look_around(&mut self, now: Instant, process: &mut Process) -> Result<(), RunError> {
         let fetched = self.node.consensus().leader().map(|_| self.node.counters().bodies_fetched);
         process.report_silent_addresses(now, fetched, self.is_leader());
         if self.node.probe_paths(now) {
@@ -344,7 +344,7 @@ impl Group {
     /// stores that hash. After a restart, the node checks its log replay against the hash. Returns
     /// `true` if there is nothing left to wait for, because the hash is stored or cannot be
     /// confirmed.
-    pub(super) fn store_last_hash(&mut self, now: Instant, process: &mut Process) -> Result<bool, NodeError> {
+    pub(super) fn store_last_hash(&mut self, now: Instant, process: &mut Process) -> Result<bool, RunError> {
         let is_done = self.node.store_last_hash();
         self.settle(now, process).map(|()| is_done)
     }
@@ -360,12 +360,12 @@ impl Group {
     }
 
     /// Ends the snapshot thread and the apply thread. Queued work is discarded.
-    pub(super) fn finish(&mut self) -> Result<(), NodeError> {
+    pub(super) fn finish(&mut self) -> Result<(), RunError> {
         self.snapshot_store.finish().and(self.execution.finish())
     }
 
     /// Carries out all pending outputs of the node core. Work for the applier is only queued.
-    fn settle(&mut self, now: Instant, process: &mut Process) -> Result<(), NodeError> {
+    fn settle(&mut self, now: Instant, process: &mut Process) -> Result<(), RunError> {
         loop {
             let output = self.node.poll_output(now);
             let is_urgent = output.is_urgent();

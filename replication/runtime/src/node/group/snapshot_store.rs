@@ -32,7 +32,7 @@ use hovercraft_platform::thread::{Priority, set_priority};
 use r2p2_udp::Waker;
 
 use crate::metrics::{SnapshotStoreCounters, SnapshotStoreGauges, of_part};
-use crate::node::NodeError;
+use crate::node::RunError;
 use crate::node::failure::Failure;
 use crate::storage::{DiskJournal, Tables};
 
@@ -140,7 +140,7 @@ impl SnapshotThread {
     }
 
     /// Cancels the current jobs and all waiting ones, and waits for the background threads to end.
-    pub(super) fn finish(&mut self) -> Result<(), NodeError> {
+    pub(super) fn finish(&mut self) -> Result<(), RunError> {
         self.handle.shared.stop.store(true, Ordering::Relaxed);
         self.handle.push(Job::End);
         self.handle.push_to(&self.handle.checkpoints, Job::End);
@@ -148,7 +148,7 @@ impl SnapshotThread {
         let reader = self.reader.take().map(|(thread, _)| thread);
         let joined = [self.thread.take(), reader, self.saver.take()]
             .map(|thread| thread.is_none_or(|thread| thread.join().is_ok()));
-        if joined.contains(&false) { Err(NodeError::Panicked { node: self.node, thread: "snapshot" }) } else { Ok(()) }
+        if joined.contains(&false) { Err(RunError::Panicked { node: self.node, thread: "snapshot" }) } else { Ok(()) }
     }
 
     pub(super) fn counters(&self) -> Vec<(String, u64)> {

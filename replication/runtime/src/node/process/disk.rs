@@ -19,7 +19,7 @@ use hovercraft_storage::group_commit::{REST_AFTER, commit};
 use r2p2_udp::{Clock, Waker};
 
 use crate::metrics::{DiskCounters, DiskGauges, of_part};
-use crate::node::NodeError;
+use crate::node::RunError;
 use crate::node::failure::Failure;
 
 /// The handle through which the network thread passes log writes to the disk thread, and learns
@@ -105,10 +105,10 @@ impl Disk {
     }
 
     /// Waits until all batches are written and the thread has ended.
-    pub(super) fn finish(&mut self) -> Result<(), NodeError> {
+    pub(super) fn finish(&mut self) -> Result<(), RunError> {
         self.shared.queue.close();
         let Some(thread) = self.thread.take() else { return Ok(()) };
-        thread.join().map_err(|_| NodeError::Panicked { node: self.node, thread: "disk" })
+        thread.join().map_err(|_| RunError::Panicked { node: self.node, thread: "disk" })
     }
 }
 

@@ -39,7 +39,7 @@ use sockets::{GROUP_REQUESTS, PEER_GROUP, PEERS};
 use vitals::Vitals;
 use watch::{Hello, Watch};
 
-use super::error::{NodeError, StartError};
+use super::error::{RunError, StartError};
 use crate::metrics::{LoopCounters, of_part};
 use crate::storage::{Activity, DiskStorage};
 
@@ -220,13 +220,13 @@ impl Process {
     /// Reads only the sockets that the last wait reported as readable, or all of them if
     /// `everything` is set. With `expects_appends`, a message from another node also makes it read
     /// the socket for multicast requests.
-    pub(super) fn receive(&mut self, everything: bool, expects_appends: bool) -> Result<Unread, NodeError> {
+    pub(super) fn receive(&mut self, everything: bool, expects_appends: bool) -> Result<Unread, RunError> {
         self.counters.iterations += 1;
         let sockets = &mut self.sockets;
         let [peers, peer_group, group_requests, requests] = [PEERS, PEER_GROUP, GROUP_REQUESTS, REQUESTS]
             .map(|socket| sockets.has(socket) && (everything || sockets.datapath().readable(socket)));
         let mut has_more = |is_read: bool, socket, budget, batch: &mut ReceiveBatch| {
-            Ok::<_, NodeError>(is_read && sockets.receive(socket, budget, batch).map_err(NodeError::Sockets)? >= budget)
+            Ok::<_, RunError>(is_read && sockets.receive(socket, budget, batch).map_err(RunError::Sockets)? >= budget)
         };
         let from_peers = has_more(peers, PEERS, PEER_BUDGET, &mut self.from_peers)?
             | has_more(peer_group, PEER_GROUP, PEER_BUDGET, &mut self.from_peers)?;
@@ -267,15 +267,15 @@ impl Process {
 
     /// Sends the queued datagrams: first the urgent ones, then the others for nodes, then those for
     /// clients. Replies to clients carry `load`, the node's congestion signal.
-    pub(super) fn transmit(&mut self, load: Mark) -> Result<(), NodeError> {
+    pub(super) fn transmit(&mut self, load: Mark) -> Result<(), RunError> {
         for (batch, is_urgent) in [(&mut self.urgent, true), (&mut self.to_peers, false)] {
             if !batch.is_empty() {
-                self.sockets.transmit_to_peers(batch, is_urgent).map_err(NodeError::Sockets)?;
+                self.sockets.transmit_to_peers(batch, is_urgent).map_err(RunError::Sockets)?;
             }
         }
         if !self.to_clients.is_empty() {
             self.to_clients.stamp(self.clock.now(), load);
-            self.sockets.transmit(&mut self.to_clients).map_err(NodeError::Sockets)?;
+            self.sockets.transmit(&mut self.to_clients).map_err(RunError::Sockets)?;
         }
         Ok(())
     }
@@ -286,13 +286,13 @@ impl Process {
     /// Without a deadline, only finds out which sockets are readable.
     ///
     /// With `can_bodies_wait`, client requests sent to all nodes do not end the wait.
-    pub(super) fn wait(&mut self, deadline: Option<Instant>, can_bodies_wait: bool) -> Result<(), NodeError> {
+    pub(super) fn wait(&mut self, deadline: Option<Instant>, can_bodies_wait: bool) -> Result<(), RunError> {
         self.counters.sleeps += u64::from(deadline.is_some());
         // The datapath may have lent their memory, and needs it for the next datagrams.
         self.from_peers.clear();
         self.from_clients.clear();
         self.sockets.defer(GROUP_REQUESTS, can_bodies_wait);
-        let wake = self.sockets.wait(Some(deadline.unwrap_or(Instant::ZERO))).map_err(NodeError::Sockets)?;
+        let wake = self.sockets.wait(Some(deadline.unwrap_or(Instant::ZERO))).map_err(RunError::Sockets)?;
         self.has_news = deadline.is_none() || wake != Wake::Readable;
         Ok(())
     }
@@ -362,7 +362,7 @@ impl Process {
     }
 
     /// Waits until the journal has written all batches.
-    pub(super) fn finish(&mut self) -> Result<(), NodeError> {
+    pub(super) fn finish(&mut self) -> Result<(), RunError> {
         self.disk.as_mut().map_or(Ok(()), Disk::finish)
     }
 }

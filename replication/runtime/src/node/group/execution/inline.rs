@@ -13,7 +13,7 @@ use r2p2_udp::{Clock, TransmitBatch};
 use super::workers::Workers;
 use super::{Backlog, Execution, Job, OnPanic, Progress, Report, Setup, execute};
 use crate::metrics::telemetry::Recorder;
-use crate::node::NodeError;
+use crate::node::RunError;
 use crate::node::group::snapshot_store::SnapshotStoreHandle;
 use crate::node::local::LocalReplica;
 use crate::node::process::REQUESTS;
@@ -79,7 +79,7 @@ impl Inline {
 
     /// Takes back the applier, which executes log entries, once the snapshot thread has finished
     /// loading a snapshot into it. Does not wait.
-    fn take_restored(&mut self) -> Result<(), NodeError> {
+    fn take_restored(&mut self) -> Result<(), RunError> {
         if let Slot::Restoring(restored) = &self.applier {
             match restored.try_recv() {
                 Ok(applier) => {
@@ -100,7 +100,7 @@ impl Execution for Inline {
         self.is_waiting = false;
     }
 
-    fn advance(&mut self, replies: &mut TransmitBatch, _: Mark) -> Result<bool, NodeError> {
+    fn advance(&mut self, replies: &mut TransmitBatch, _: Mark) -> Result<bool, RunError> {
         self.take_restored()?;
         let Slot::Ready(applier) = &mut self.applier else { return Ok(false) };
         self.is_waiting &= !self.workers.collect(applier, replies, &mut self.recorder);
@@ -202,7 +202,7 @@ impl Execution for Inline {
         self.backlog.counters()
     }
 
-    fn finish(&mut self) -> Result<(), NodeError> {
+    fn finish(&mut self) -> Result<(), RunError> {
         Ok(())
     }
 }

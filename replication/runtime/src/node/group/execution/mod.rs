@@ -22,7 +22,7 @@ pub(super) use workers::default_count as default_workers;
 use super::snapshot_store::SnapshotStoreHandle;
 use crate::metrics::telemetry::{Recorder, StageTimes};
 use crate::metrics::{QueueCounters, QueueGauges, of_part};
-use crate::node::NodeError;
+use crate::node::RunError;
 use crate::node::local::LocalReplica;
 use crate::node::process::REQUESTS;
 
@@ -88,7 +88,7 @@ pub(super) trait Execution: Send {
     ///
     /// Returns whether the calling thread has executed any work. It must then send the replies in
     /// `replies`, and call [`Execution::answered`].
-    fn advance(&mut self, replies: &mut TransmitBatch, load: Mark) -> Result<bool, NodeError>;
+    fn advance(&mut self, replies: &mut TransmitBatch, load: Mark) -> Result<bool, RunError>;
 
     /// Notes that the network thread has sent the replies to clients that [`Execution::advance`]
     /// produced.
@@ -122,7 +122,7 @@ pub(super) trait Execution: Send {
     fn counters(&self) -> Vec<(String, u64)>;
 
     /// Stops the execution. Queued work is discarded.
-    fn finish(&mut self) -> Result<(), NodeError>;
+    fn finish(&mut self) -> Result<(), RunError>;
 }
 
 /// The progress of executing committed entries, as the applier reports it to the node core.
@@ -191,7 +191,7 @@ pub(super) enum OnPanic {
 
 impl OnPanic {
     /// Reports a panic. Returns an error if the node must stop.
-    pub(super) fn handle(self, panic: ApplyPanic) -> Result<(), NodeError> {
+    pub(super) fn handle(self, panic: ApplyPanic) -> Result<(), RunError> {
         if panic.is_failed_read() {
             // The next check of the tables stops the node with the cause.
             return Ok(());

@@ -11,7 +11,7 @@ use r2p2_udp::{Clock, TransmitBatch};
 
 use super::OnPanic;
 use crate::metrics::telemetry::{Recorder, StageTimes};
-use crate::node::NodeError;
+use crate::node::RunError;
 use crate::node::handoff::JobQueue;
 use crate::node::process::REQUESTS;
 
@@ -115,7 +115,7 @@ impl Workers {
         applier: &mut Applier,
         replies: &mut TransmitBatch,
         recorder: &mut Recorder,
-    ) -> Result<bool, NodeError> {
+    ) -> Result<bool, RunError> {
         match applier.step(&mut |to, packet| replies.push(REQUESTS, to, packet)) {
             Ok(Some(Step::Dispatch(job))) => self.dispatch(job),
             Ok(Some(Step::Executed(ticket, _))) => self.record(ticket, recorder),

@@ -13,7 +13,7 @@ use r2p2::wire::Mark;
 use r2p2_udp::{Clock, TransmitBatch, Waker};
 
 use crate::metrics::telemetry::Recorder;
-use crate::node::error::NodeError;
+use crate::node::error::RunError;
 use crate::node::group::execution::workers::{Workers, polling};
 use crate::node::group::execution::{Job, OnPanic, Progress, Report, Setup, execute, split_first};
 use crate::node::group::snapshot_store::SnapshotStoreHandle;
@@ -132,7 +132,7 @@ impl ApplyThread {
         items: &Receiver<Item>,
         reports: &Sender<Report>,
         mut returner: Returner<Vec<Job>>,
-    ) -> Result<(), NodeError> {
+    ) -> Result<(), RunError> {
         let _guard = EndGuard { shared: Arc::clone(&self.shared), waker: self.waker.clone() };
         let mut taken = None;
         loop {
@@ -183,7 +183,7 @@ impl ApplyThread {
 
     /// Executes all work of a batch, or schedules it for the worker threads. Returns `false` if the
     /// node is stopping.
-    fn execute_batch(&mut self, batch: &mut VecDeque<Job>) -> Result<bool, NodeError> {
+    fn execute_batch(&mut self, batch: &mut VecDeque<Job>) -> Result<bool, RunError> {
         self.applier.prefetch(batch.iter().map(|(work, _)| work));
         while !batch.is_empty() {
             if self.shared.stop.load(Ordering::Relaxed) {
@@ -229,7 +229,7 @@ impl ApplyThread {
 
     /// Advances the requests that are scheduled for worker threads by one step. Returns whether any
     /// progress was made.
-    fn advance_workers(&mut self) -> Result<bool, NodeError> {
+    fn advance_workers(&mut self) -> Result<bool, RunError> {
         if self.applier.is_idle() || !self.workers.advance(&mut self.applier, &mut self.batch, &mut self.recorder)? {
             return Ok(false);
         }
@@ -243,7 +243,7 @@ impl ApplyThread {
     /// Executes one job. If the job has several operations and is interrupted, the remaining
     /// operations go back to the front of `upcoming`. Returns `false` if the thread must end
     /// because the node is stopping.
-    fn execute(&mut self, (work, stage_times): Job, upcoming: &mut VecDeque<Job>) -> Result<bool, NodeError> {
+    fn execute(&mut self, (work, stage_times): Job, upcoming: &mut VecDeque<Job>) -> Result<bool, RunError> {
         let (mut stage_times, slice) =
             (stage_times.filter(|_| self.applier.halted().is_none()), self.applier.slice(&work));
         if !self.is_unflushed && slice > SLICE {
@@ -277,7 +277,7 @@ impl ApplyThread {
     }
 
     /// Sends the replies and then publishes the applied index.
-    fn flush(&mut self) -> Result<(), NodeError> {
+    fn flush(&mut self) -> Result<(), RunError> {
         self.last_flush = self.clock.now();
         if !self.is_unflushed {
             return Ok(());
@@ -289,7 +289,7 @@ impl ApplyThread {
         self.applier.flush(&mut |to, packet| batch.push(REQUESTS, to, packet));
         if !self.batch.is_empty() {
             self.batch.stamp(self.last_flush, self.load);
-            self.answers.transmit(&mut self.batch).map_err(NodeError::Sockets)?;
+            self.answers.transmit(&mut self.batch).map_err(RunError::Sockets)?;
         }
         let now = self.clock.now();
         self.recorder.answered(now);

@@ -20,7 +20,7 @@ use r2p2_udp::{Clock, TransmitBatch};
 use self::apply::{ApplyThread, BATCH_MAX, Item, Shared};
 use self::deferral::Deferral;
 use super::{Backlog, Execution, Job, Progress, Report, Setup};
-use crate::node::error::NodeError;
+use crate::node::error::RunError;
 use crate::node::handoff::{Returns, return_ring};
 use crate::node::process::ReplySender;
 
@@ -47,7 +47,7 @@ pub(in crate::node::group) struct Threaded {
     shared: Arc<Shared>,
     node: NodeId,
     /// The thread, until it has been joined.
-    thread: Option<JoinHandle<Result<(), NodeError>>>,
+    thread: Option<JoinHandle<Result<(), RunError>>>,
 }
 
 /// State of the request that asks the apply thread for its part of the node's status report.
@@ -98,15 +98,15 @@ impl Threaded {
     }
 
     /// Makes the apply thread stop after its current entry, or at its next pause, and waits for it.
-    fn stop(&mut self) -> Result<(), NodeError> {
+    fn stop(&mut self) -> Result<(), RunError> {
         self.shared.stop.store(true, Ordering::Relaxed);
         self.to_apply = None;
         self.join()
     }
 
-    fn join(&mut self) -> Result<(), NodeError> {
+    fn join(&mut self) -> Result<(), RunError> {
         let Some(thread) = self.thread.take() else { return Ok(()) };
-        thread.join().unwrap_or(Err(NodeError::Panicked { node: self.node, thread: "apply" }))
+        thread.join().unwrap_or(Err(RunError::Panicked { node: self.node, thread: "apply" }))
     }
 }
 
@@ -118,7 +118,7 @@ impl Execution for Threaded {
         self.backlog.push(job);
     }
 
-    fn advance(&mut self, _: &mut TransmitBatch, load: Mark) -> Result<bool, NodeError> {
+    fn advance(&mut self, _: &mut TransmitBatch, load: Mark) -> Result<bool, RunError> {
         if self.report == ReportRequest::Pending && self.send(Item::Report).is_ok() {
             self.report = ReportRequest::Sent;
         }
@@ -185,7 +185,7 @@ impl Execution for Threaded {
         self.backlog.counters()
     }
 
-    fn finish(&mut self) -> Result<(), NodeError> {
+    fn finish(&mut self) -> Result<(), RunError> {
         self.stop()
     }
 }

@@ -104,7 +104,7 @@ fn a_panic_outside_the_service_stops_the_node() {
         }
         assert!(sockets.clock().now() < end, "hangs");
     };
-    assert!(matches!(error, NodeError::Panicked { node: NodeId(1), thread: "apply" }), "{error}");
+    assert!(matches!(error, RunError::Panicked { node: NodeId(1), thread: "apply" }), "{error}");
 }
 
 #[test]
