@@ -7,7 +7,7 @@
 //! [`OnFailure`].
 //!
 //! # Files
-//! A durable node keeps its data in [`ClusterConfig::node_dir`] and continues from there. A node
+//! A durable node keeps its data in its directory below `data_dir`, and continues from there. A node
 //! without data waits on its network thread until its group adds it, or until [`init`] begins a
 //! cluster (protocol.md §7.5). So does a node whose store is stale or cannot be loaded; it keeps
 //! those files aside.
