@@ -36,6 +36,7 @@ use serde::{Deserialize, Serialize};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::{JoinSet, spawn_blocking};
+use tokio::time::{sleep, timeout};
 
 /// The replicated state. An order keeps the id of its hold, which is also the id of the hold's timer.
 #[derive(Default, Serialize, Deserialize)]
@@ -180,10 +181,10 @@ impl Web {
 
     async fn read(&self, headers: &HeaderMap, request: Request) -> Response {
         let position = header(headers, POSITION).and_then(|text| text.parse().ok()).unwrap_or_default();
-        match self.node.read_stale_after(position, &request).await {
-            Ok(reply) => respond(Ok(reply)),
+        match timeout(Duration::from_millis(200), self.node.read_stale_after(position, &request)).await {
+            Ok(Ok(reply)) => respond(Ok(reply)),
             // The other nodes can answer while this one restarts or catches up.
-            Err(_) => respond(self.client.call(&request).await),
+            _ => respond(self.client.call(&request).await),
         }
     }
 }
@@ -202,6 +203,7 @@ fn respond(result: Result<Result<Reply, Error>, CallError>) -> Response {
             tracing::warn!("a request has failed: {error}");
             match error.kind() {
                 CallErrorKind::InvalidIdempotencyKey | CallErrorKind::IdempotencyKeyReused => StatusCode::BAD_REQUEST,
+                _ if !error.is_transient() => StatusCode::INTERNAL_SERVER_ERROR,
                 _ if error.executed() == Executed::No => StatusCode::SERVICE_UNAVAILABLE,
                 // It may have been executed, so a retry needs the same idempotency key.
                 _ => StatusCode::GATEWAY_TIMEOUT,
@@ -256,12 +258,12 @@ async fn deliver(client: AsyncClient<Shop>, url: String) {
         for entry in &batch.entries {
             while let Err(error) = post_webhook(&http, &url, entry).await {
                 tracing::warn!("retrying the webhook of order {}: {error}", entry.event.id);
-                tokio::time::sleep(Duration::from_secs(1)).await;
+                sleep(Duration::from_secs(1)).await;
             }
         }
         while let Err(error) = client.call(&Request::AckOutbox(batch.cursor)).await {
             tracing::warn!("retrying to acknowledge webhooks: {error}");
-            tokio::time::sleep(Duration::from_secs(1)).await;
+            sleep(Duration::from_secs(1)).await;
         }
     }
 }

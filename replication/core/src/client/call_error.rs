@@ -15,8 +15,9 @@ use crate::service::InvalidKey;
 /// The reason why a call has no reply, and whether the service has executed its request.
 ///
 /// The client has already retransmitted the request and followed leader changes, so an error is final.
-/// Use [`executed`](Self::executed) to decide whether a retry is safe, and [`kind`](Self::kind) to
-/// handle one cause. The `Display` text says both, and what the client has observed.
+/// [`is_transient`](Self::is_transient) says whether a retry can help, [`executed`](Self::executed)
+/// whether it is safe, and [`kind`](Self::kind) names the cause. The `Display` text also has what the
+/// client has observed.
 ///
 /// An error that your service returns in its `Reply` type is a successful call, not a `CallError`.
 ///
@@ -27,9 +28,9 @@ use crate::service::InvalidKey;
 /// fn http_status(error: &CallError) -> u16 {
 ///     match (error.kind(), error.executed()) {
 ///         (CallErrorKind::OverQuota, _) => 507,
+///         _ if !error.is_transient() => 500,
 ///         (_, Executed::No) => 503,
-///         (_, Executed::Maybe) => 504,
-///         (_, Executed::Yes) => 502,
+///         (_, Executed::Maybe | Executed::Yes) => 504,
 ///     }
 /// }
 ///
@@ -67,6 +68,19 @@ impl CallError {
     /// always safe to retry.
     pub fn executed(&self) -> Executed {
         self.0.executed
+    }
+
+    /// Returns whether the cause may pass by itself, as a timeout or an overload does, so that a retry
+    /// may succeed. Other errors recur until the request, the key or the cluster is changed.
+    ///
+    /// Whether a retry is *safe* is a separate question; see [`executed`](Self::executed).
+    pub fn is_transient(&self) -> bool {
+        use CallErrorKind::{Cancelled, ClusterReplaced, Overloaded, QueueFull, SessionExpired, Timeout, Unavailable};
+
+        matches!(
+            self.kind(),
+            Unavailable | Overloaded | QueueFull | Timeout | Cancelled | SessionExpired | ClusterReplaced
+        )
     }
 
     /// Returns what happened, without saying whether the request was executed. If a `StateMachine` has
@@ -229,7 +243,7 @@ mod tests {
     use r2p2::client::KeyRefusal;
 
     use super::*;
-    use crate::reasons::{LOST_IN_UPGRADE, MISCLASSIFIED, REASON_EVICTED};
+    use crate::reasons::{LOST_IN_UPGRADE, MISCLASSIFIED, REASON_EVICTED, SKIPPED};
 
     fn error(outcome: Outcome, diagnosis: LastError) -> CallError {
         CallError::check(outcome, Duration::from_secs(2), diagnosis).unwrap_err()
@@ -254,6 +268,15 @@ mod tests {
             let error = error(outcome, LastError::NoReply);
             assert_eq!((error.kind(), error.executed(), error.diagnosis()), (kind, executed, None), "{error}");
         }
+    }
+
+    #[test]
+    fn a_skipped_request_is_not_worth_a_retry_although_it_was_not_executed() {
+        let skipped = error(Outcome::NotExecuted(NotExecuted::Refused(SKIPPED.into())), LastError::NoReply);
+        assert_eq!((skipped.executed(), skipped.is_transient()), (Executed::No, false));
+        assert!(error(Outcome::NotExecuted(NotExecuted::Overloaded), LastError::NoReply).is_transient());
+        assert!(error(Outcome::Unknown, LastError::NoLeader).is_transient());
+        assert!(!error(Outcome::Unknown, LastError::Key(KeyRefusal::Revoked)).is_transient());
     }
 
     #[test]
