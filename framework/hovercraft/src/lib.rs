@@ -42,7 +42,7 @@
 //! process:
 //!
 //! ```no_run
-//! # use hovercraft::{Class, Client, ClusterConfig, Context, NodeId, QueryContext, Service};
+//! # use hovercraft::{Class, Client, ClusterConfig, Context, Node, NodeId, QueryContext, Service};
 //! # #[derive(Default, serde::Serialize, serde::Deserialize)]
 //! # struct Counter(u64);
 //! # #[derive(serde::Serialize, serde::Deserialize)]
@@ -57,9 +57,11 @@
 //! # }
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! let config = ClusterConfig::default();
-//! let start = |id| hovercraft::Node::spawn(&config, NodeId(id), "counter", Counter::default);
-//! let nodes = [start(1)?, start(2)?, start(3)?];
-//! hovercraft::init(&config, std::time::Duration::from_secs(10))?; // only for a new cluster
+//! let spawn = |id| Node::spawn(&config, NodeId(id), "counter", Counter::default);
+//! let nodes = [spawn(1)?, spawn(2)?, spawn(3)?];
+//!
+//! // Only for a new cluster.
+//! hovercraft::init(&config, std::time::Duration::from_secs(10))?;
 //!
 //! let mut client = Client::<Counter>::connect(&config.client_options())?;
 //! let count = client.call(&Request::Add(1))?;
@@ -82,6 +84,7 @@
 //! | Determinism, timers, sessions | `docs/guide/services.md` | [`Context`] |
 //! | A node inside your application | `docs/guide/embedding.md` | [`node`], [`client`] |
 //! | State on disk | `docs/guide/tables.md` | [`Table`], [`MigratingTable`] |
+//! | Side effects and projections | `docs/guide/feeds.md` | [`feed`] |
 //! | Long requests | `docs/guide/parallel.md` | [`service::ParallelService`] |
 //! | New versions of a service | `docs/guide/upgrading.md` | [`Service::VERSION`], [`Migration`] |
 //! | Tests | `docs/guide/test-your-service.md` | [`testing`] |

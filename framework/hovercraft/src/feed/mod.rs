@@ -3,11 +3,12 @@
 //! A [`Feed`] is a field of a service, so an event exists exactly if the write that pushed it took
 //! effect. The service adds a read request that takes a [`Cursor`] and returns a [`Page`]. A
 //! [`Consumer`], or an `AsyncConsumer` with the `tokio` feature, sends that request in a loop.
-//! docs/guide/feeds.md has the recipes.
+//! `docs/guide/feeds.md` has the recipes.
 //!
 //! ```no_run
 //! use hovercraft::feed::{Consumer, Cursor, Page, Start};
-//! use hovercraft::{Class, Client, ClusterConfig, Context, Feed, QueryContext, Service};
+//! use hovercraft::{Class, Client, ClusterConfig, Context};
+//! use hovercraft::{Feed, QueryContext, Service};
 //! use serde::{Deserialize, Serialize};
 //!
 //! #[derive(Default, Serialize, Deserialize)]
@@ -33,11 +34,17 @@
 //!     type Event = ();
 //!
 //!     fn classify(request: &Request) -> Class {
-//!         if matches!(request, Request::Events(_)) { Class::Read } else { Class::Write }
+//!         match request {
+//!             Request::Events(_) => Class::Read,
+//!             _ => Class::Write,
+//!         }
 //!     }
 //!     fn apply(&mut self, request: Request, context: &mut Context) -> Self::Reply {
 //!         match request {
-//!             Request::Order(item) => _ = self.outbox.push(Change::Ordered(item), context).unwrap(),
+//!             Request::Order(item) => {
+//!                 let change = Change::Ordered(item);
+//!                 self.outbox.push(change, context).expect("it is small");
+//!             }
 //!             Request::Ack(cursor) => _ = self.outbox.trim(cursor),
 //!             Request::Events(_) => {}
 //!         }
@@ -49,8 +56,10 @@
 //!     }
 //! }
 //!
-//! let client = Client::<Shop>::connect(&ClusterConfig::load("cluster.toml")?.client_options())?;
-//! let mut consumer = Consumer::new(client, Start::Outbox, Request::Events, |reply| reply);
+//! let config = ClusterConfig::load("cluster.toml")?;
+//! let client = Client::<Shop>::connect(&config.client_options())?;
+//! let mut consumer =
+//!     Consumer::new(client, Start::Outbox, Request::Events, |reply| reply);
 //! while let Some(batch) = consumer.next() {
 //!     let batch = batch?;
 //!     for entry in &batch.entries {
