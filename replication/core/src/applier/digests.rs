@@ -24,8 +24,8 @@ pub struct StateDigest {
     /// has set a version yet.
     pub version: u32,
     /// Hash of the sessions, timers and settings, and of all output to clients since the first log
-    /// entry: replies to writes, and pushed messages. Every executable that supports the service
-    /// version `version` computes the same hash.
+    /// entry: replies to writes, and pushed messages. It also covers the initial state of a typed
+    /// service. Every executable that supports the service version `version` computes the same hash.
     pub replies: u64,
     /// The service's [`state_hash`](crate::StateMachine::state_hash).
     pub state: Option<u64>,

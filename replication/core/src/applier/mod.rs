@@ -18,6 +18,7 @@ mod config;
 pub(crate) mod digests;
 mod effect;
 mod failure;
+mod fingerprint;
 pub(crate) mod frozen;
 mod health;
 mod local;

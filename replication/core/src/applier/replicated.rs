@@ -8,6 +8,7 @@ use r2p2::{Address, Handle, Instant};
 
 use super::digests::StateDigest;
 use super::failure::{Cause, Panic};
+use super::fingerprint::fingerprint;
 use super::frozen::{self, Frozen, Head, Sections};
 use super::numbering::Numbering;
 use super::reply_writer::status_of;
@@ -72,8 +73,9 @@ pub(super) struct Replicated {
     /// The time of day on which all replicas agree, because it derives from the log.
     clock: AgreedClock,
     /// Running sum of the hashes of every reply to a write, and of every message from the service
-    /// to a client, since the first log entry. Comparing it reveals diverged replicas even if the
-    /// service does not hash its own state.
+    /// to a client, since the first log entry. For a typed service it also includes the fingerprint
+    /// of the initial state. Comparing it reveals diverged replicas even if the service does not
+    /// hash its own state.
     replies_hash: u64,
     /// The service's serialized initial state and the initial settings, kept so that the replica
     /// can be reset to before the first log entry. The state is `None` if the service failed to
@@ -453,6 +455,12 @@ impl Replicated {
     /// the start of a new cluster, as after a restore or a recovery.
     pub(super) fn change_settings(&mut self, index: LogIndex, settings: Settings) -> Result<(), Panic> {
         self.change_version(&settings.service).map_err(|message| Panic { cause: Cause::Upgrade, message })?;
+        // Only now does every build encode the initial state alike, in the layout of the cluster's
+        // first version. The snapshots of a `StateMachine` may differ even if its states are equal.
+        if !self.has_log() && settings.service.is_typed() {
+            self.replies_hash = self.replies_hash.wrapping_add(fingerprint(&*self.service).unwrap_or(0));
+        }
+
         if !mutated!(SettingsOfConfig) {
             self.sessions.set_limits(settings.sessions);
         }
@@ -773,6 +781,9 @@ fn uncached_hash(index: LogIndex, reply: &[u8]) -> u64 {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::HashSet;
+    use std::sync::Arc;
+
     use super::*;
     use crate::log::entry::EntryKind;
     use crate::service::SessionEnd;
@@ -836,6 +847,69 @@ mod tests {
         assert!(restored.apply_report().has_messages && restored.apply_report().due == DUE && restored.check().is_ok());
         restored.reset().unwrap();
         assert_eq!((restored.digest(), restored.apply_report()), (new().digest(), ApplyReport::default()));
+    }
+
+    /// A set of seats. It cannot be serialized while it contains [`UNLUCKY`].
+    #[derive(serde::Deserialize)]
+    struct Seats(HashSet<u32>);
+
+    const UNLUCKY: u32 = 1313;
+
+    impl serde::Serialize for Seats {
+        fn serialize<S: serde::Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+            assert!(!self.0.contains(&UNLUCKY), "this seat cannot be serialized");
+            serializer.serialize_newtype_struct("Seats", &self.0)
+        }
+    }
+
+    impl Service for Seats {
+        type Request = ();
+        type Reply = ();
+        type Event = ();
+
+        fn classify((): &()) -> Class {
+            Class::Write
+        }
+
+        fn apply(&mut self, (): (), _: &mut Context<'_>) {}
+
+        fn query(&self, (): (), _: &QueryContext) {}
+    }
+
+    fn with_seats(seats: impl IntoIterator<Item = u32>) -> Replicated {
+        let service = Seats(seats.into_iter().collect()).into_state_machine();
+        Replicated::new(service.into(), Settings::default(), Format::NEWEST)
+    }
+
+    /// Applies the settings of a new cluster, and returns the hash that all builds compare.
+    fn found_cluster(state: &mut Replicated) -> u64 {
+        let service = Arc::clone(state.service.versions("seats").unwrap().own());
+        state.change_settings(1, Settings { service, ..Settings::default() }).unwrap();
+        state.digest().0.replies
+    }
+
+    #[test]
+    fn the_hash_covers_the_initial_state_but_not_the_order_of_a_hash_set() {
+        let hash = found_cluster(&mut with_seats(0..200));
+        assert_eq!(found_cluster(&mut with_seats((0..200).rev())), hash);
+        assert_ne!(found_cluster(&mut with_seats(1..201)), hash);
+    }
+
+    #[test]
+    fn the_initial_state_counts_once_also_after_a_reset() {
+        let mut state = with_seats(0..200);
+        let hash = found_cluster(&mut state);
+        assert_eq!(found_cluster(&mut state), hash, "later settings add nothing");
+
+        state.reset().unwrap();
+        assert_eq!(found_cluster(&mut state), hash);
+    }
+
+    #[test]
+    fn an_initial_state_that_cannot_be_serialized_adds_nothing() {
+        let mut state = with_seats([UNLUCKY]);
+        found_cluster(&mut state);
+        assert_eq!(state.replies_hash, 0);
     }
 
     #[test]

@@ -405,10 +405,12 @@ impl Difference {
     /// The remedy for the operator.
     pub fn remedy(&self) -> &'static str {
         if self.upgrade.is_some() {
-            "Stop the upgrade, and start the previous program on all nodes. The new program needs a higher `VERSION`, \
-             and must keep the old behaviour while `Context::version` is the old version"
+            "Stop the upgrade, and start the previous program on all nodes. The new program must create the same \
+             initial state. For new behaviour it needs a higher `VERSION`, and must keep the old behaviour while \
+             `Context::version` is the old version"
         } else {
-            "Test with `sim swarm` whether the service is deterministic, and check the memory of the machine"
+            "Check that all nodes create the same initial state. Test with `sim swarm` whether the service is \
+             deterministic, and check the memory of the machine"
         }
     }
 

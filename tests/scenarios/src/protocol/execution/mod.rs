@@ -1,6 +1,7 @@
 //! Execution of the log: replicas that diverge, changed builds, local reads, and worker threads.
 
 mod divergence;
+mod initial_state;
 mod local_reads;
 mod replay;
 mod workers;
