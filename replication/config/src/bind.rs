@@ -16,11 +16,12 @@ const RETRIES: (u32, Duration) = (100, Duration::from_millis(10));
 pub enum BindError {
     /// Another socket uses the port.
     #[error(
-        "`{field}`: UDP port {} at {} is already in use; find the process that has it \
-         with `ss -ulnp 'sport = :{}'` and stop it, or change `{field}` in the configuration",
+        "UDP port {} at {} is already in use; find the process that has it with `ss -ulnp 'sport = :{}'` and stop it, \
+         or change {} in the configuration",
         address.port(),
         address.ip(),
-        address.port()
+        address.port(),
+        keys_behind(field)
     )]
     PortInUse {
         /// Key of the address in the configuration.
@@ -31,8 +32,9 @@ pub enum BindError {
     /// The operating system refuses to bind a socket to the address, for a reason that no other
     /// variant covers.
     #[error(
-        "`{field}`: cannot open a UDP socket at {address}: {source}; check that this machine has that address \
-         (`ip addr`) and that the port is at least 1024"
+        "cannot open a UDP socket at {address}: {source}; check that this machine has that address (`ip addr`) and \
+         that the port is at least 1024, or change {} in the configuration",
+        keys_behind(field)
     )]
     Rejected {
         /// Key of the address in the configuration.
@@ -42,6 +44,15 @@ pub enum BindError {
         /// Error from the operating system.
         source: io::Error,
     },
+}
+
+/// Names the keys that can set `field`. Most files have only the shorthand `advertise`.
+fn keys_behind(field: &str) -> String {
+    match field {
+        "requests" => "the node's `advertise` (or its `requests`)".to_owned(),
+        "peers" => "the node's `advertise`, which also takes the next port (or its `peers`)".to_owned(),
+        _ => format!("`{field}`"),
+    }
 }
 
 /// Opens a socket at `address`, the value of the configuration key `field`. Waits for up to a

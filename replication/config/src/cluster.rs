@@ -24,6 +24,7 @@ use r2p2_udp::{Clock, Provider};
 use serde::{Deserialize, Serialize};
 use toml::Value;
 
+use super::discovery;
 use super::error::{ConfigError, ConfigErrorKind, Problem};
 use super::file::File;
 use super::node_entry::{NodeEntry, NodeSection};
@@ -33,7 +34,6 @@ use super::sections::{
     AggregatorSection, ClientSection, FaultsSection, GatewaySection, HOUR_MS, LimitsSection, RouterSection,
     TelemetrySection, TimingSection,
 };
-use super::{discovery, unknown_fields};
 use crate::NODES_MAX;
 use crate::client_options::{ClientOptions, Frontend};
 use crate::keys::KeySource;
@@ -147,6 +147,10 @@ section! {
         #[serde(skip)]
         #[doc(hidden)]
         pub names: Names = Names::default();
+        /// Warnings about keys that were beside the `[hovercraft]` table of the file.
+        #[serde(skip)]
+        #[doc(hidden)]
+        pub misplaced_keys: Vec<String> = Vec::new();
     }
 }
 
@@ -335,11 +339,18 @@ impl ClusterConfig {
     }
 
     fn check_and_look_up(file: &File) -> Result<Self, ConfigError> {
-        unknown_fields::check(file.table(), &Self::schema())?;
+        let schema = Self::schema();
+        file.check_keys(&schema)?;
+        let misplaced_keys = file.misplaced_keys(&schema);
+        for warning in &misplaced_keys {
+            tracing::warn!("{warning}");
+        }
+
         let names = Names::of_file(file.table());
         names.prepare();
         let mut config = file.read::<Unchecked>()?.into_section();
         config.names = names;
+        config.misplaced_keys = misplaced_keys;
         if let Some(name) = &config.names.discovery {
             (config.nodes, config.names.nodes) =
                 discovery::nodes(name, config.initial_nodes, &config.names).map_err(Problem::LookUp)?;
@@ -436,7 +447,8 @@ impl ClusterConfig {
         let unknown = |name| {
             format!("cannot look up the host name in `{name}`; that process counts as down until it has an address")
         };
-        let mut warnings: Vec<String> = self.unknown_names().map(unknown).collect();
+        let mut warnings = self.misplaced_keys.clone();
+        warnings.extend(self.unknown_names().map(unknown));
         let count = self.nodes.len();
         if count.is_multiple_of(2) {
             warnings.push(format!(

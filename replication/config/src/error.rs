@@ -41,8 +41,10 @@ impl ConfigError {
             Problem::InFile { error, .. } => error.kind(),
             Problem::Unreadable { .. } => ConfigErrorKind::Unreadable,
             Problem::Untrusted(_) => ConfigErrorKind::Untrusted,
-            Problem::Syntax(_) => ConfigErrorKind::Syntax,
-            Problem::UnknownKey { .. } | Problem::RemovedKeys(_) => ConfigErrorKind::UnknownKey,
+            Problem::Syntax(_) | Problem::Value { .. } => ConfigErrorKind::Syntax,
+            Problem::UnknownKey { .. } | Problem::MisspeltSection(_) | Problem::RemovedKeys(_) => {
+                ConfigErrorKind::UnknownKey
+            }
             Problem::LookUp(_) => ConfigErrorKind::LookUp,
             _ => ConfigErrorKind::Invalid,
         }
@@ -95,9 +97,17 @@ pub(crate) enum Problem {
         /// The error in the file's contents.
         error: ConfigError,
     },
-    /// The text is not TOML, or a value has the wrong type.
+    /// The text is not TOML.
     #[error("the configuration cannot be parsed:\n{0}")]
     Syntax(Box<toml::de::Error>),
+    /// A value has the wrong type or form.
+    #[error("`{key}` is invalid:{}", detail(error))]
+    Value {
+        /// Path of the value, such as `nodes[1].advertise`.
+        key: String,
+        /// What is wrong with the value.
+        error: Box<toml::de::Error>,
+    },
     /// The configuration has an unknown key.
     #[error(
         "unknown key `{key}`{}; valid keys there are: {known}",
@@ -111,6 +121,9 @@ pub(crate) enum Problem {
         /// All valid keys of the section that has the unknown key.
         known: String,
     },
+    /// The file has no `[hovercraft]` table, but one with a similar name.
+    #[error("unknown table `{0}` (did you mean `hovercraft`?)")]
+    MisspeltSection(String),
     /// The file has keys that only earlier versions had.
     #[error("{}", removed(.0))]
     RemovedKeys(Vec<String>),
@@ -173,7 +186,8 @@ pub(crate) enum Problem {
     },
     /// Two sockets have the same address.
     #[error(
-        "{address} is used for {first} and for {second}; give each an address of its own, for example another port"
+        "{address} is used for {first} and for {second}; give each an address of its own, for example another port. \
+         A node's `advertise` takes two ports: its own for `requests`, and the next one for `peers`"
     )]
     DuplicateAddress {
         /// The address that is used twice.
@@ -285,6 +299,11 @@ pub(crate) enum Problem {
         /// Ids of the nodes in the configuration.
         known: Vec<u16>,
     },
+}
+
+/// Returns the end of the message of [`Problem::Value`]. It quotes the line of the file if that is known.
+fn detail(error: &toml::de::Error) -> String {
+    if error.span().is_some() { format!("\n{error}") } else { format!(" {}", error.message()) }
 }
 
 /// Returns the message of [`Problem::RemovedKeys`].

@@ -1,10 +1,12 @@
 //! The TOML of a configuration, before it is checked: [`File`].
 
-use serde::Deserialize;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Deserializer};
 use toml::{Table, Value};
 
 use crate::error::Problem;
+use crate::schema::Section;
+use crate::unknown_fields;
 
 /// Name of the table that holds the configuration in an application's own file.
 const SECTION: &str = "hovercraft";
@@ -27,17 +29,42 @@ struct Shared<T> {
 
 impl File {
     pub(crate) fn parse(text: &str) -> Result<Self, Problem> {
-        let file = Self { root: text.parse().map_err(syntax)?, text: Some(text.to_owned()) };
+        Ok(Self { root: text.parse().map_err(syntax)?, text: Some(text.to_owned()) })
+    }
 
-        // A file that is only half converted would lose its durability unnoticed.
-        let is_unset = |section: &Table| !section.contains_key("data_dir") && !section.contains_key("durability");
-        if file.root.contains_key("data_dir") && file.section().is_some_and(is_unset) {
-            tracing::warn!(
-                "`data_dir` is outside the [{SECTION}] table, so nodes ignore it and keep their data only in memory; \
-                 move it into the table, or set `durability = \"memory\"` there"
-            );
+    /// Checks that `schema` has every key of [`table`](Self::table).
+    pub(crate) fn check_keys(&self, schema: &[Section]) -> Result<(), Problem> {
+        // If the table's name is misspelt, the application's own keys are unknown too, and would hide that.
+        if self.section().is_none()
+            && let Some((name, _)) =
+                self.root.iter().find(|(name, value)| value.is_table() && unknown_fields::is_near(name, SECTION))
+        {
+            return Err(Problem::MisspeltSection(name.clone()));
         }
-        Ok(file)
+        unknown_fields::check(self.table(), schema)
+    }
+
+    /// Returns a warning for each key that is beside the `[hovercraft]` table and seems to belong in
+    /// it. A file that is only half converted would otherwise lose its nodes or its durability
+    /// unnoticed. It is not an error, because the application may have a key of the same name.
+    pub(crate) fn misplaced_keys(&self, schema: &[Section]) -> Vec<String> {
+        let Some(section) = self.section() else { return Vec::new() };
+
+        let mut warnings = Vec::new();
+        for (key, value) in &self.root {
+            let is_set = section.contains_key(key) || (key == "data_dir" && section.contains_key("durability"));
+            let alone = Table::from_iter([(key.clone(), value.clone())]);
+            if is_set || unknown_fields::check(&alone, schema).is_err() {
+                continue;
+            }
+
+            let remedy = match key.as_str() {
+                "data_dir" => "move it into the table, or set `durability = \"memory\"` there".to_owned(),
+                _ => format!("if it is meant for the cluster, write it as `{SECTION}.{key}`"),
+            };
+            warnings.push(format!("`{key}` is outside the [{SECTION}] table, so the cluster ignores it; {remedy}"));
+        }
+        warnings
     }
 
     /// Returns the `[hovercraft]` table if there is one, and otherwise the whole file.
@@ -48,17 +75,23 @@ impl File {
     /// Converts [`table`](Self::table) to a `T`.
     pub(crate) fn read<T: DeserializeOwned>(&self) -> Result<T, Problem> {
         // Errors name the line only if the text is parsed again.
-        let read = match (&self.text, self.section()) {
-            (Some(text), Some(_)) => toml::from_str(text).map(|shared: Shared<T>| shared.hovercraft),
-            (Some(text), None) => toml::from_str(text),
-            (None, _) => self.table().clone().try_into(),
-        };
-        read.map_err(syntax)
+        let parse = |text| toml::Deserializer::parse(text).map_err(syntax);
+        match (&self.text, self.section()) {
+            (Some(text), Some(_)) => deserialize(parse(text)?).map(|shared: Shared<T>| shared.hovercraft),
+            (Some(text), None) => deserialize(parse(text)?),
+            (None, _) => deserialize(Value::Table(self.table().clone())),
+        }
     }
 
     fn section(&self) -> Option<&Table> {
         self.root.get(SECTION).and_then(Value::as_table)
     }
+}
+
+/// Deserializes a `T`, with errors that name the faulty key.
+fn deserialize<'de, T: DeserializeOwned>(from: impl Deserializer<'de, Error = toml::de::Error>) -> Result<T, Problem> {
+    serde_path_to_error::deserialize(from)
+        .map_err(|error| Problem::Value { key: error.path().to_string(), error: Box::new(error.into_inner()) })
 }
 
 fn syntax(error: toml::de::Error) -> Problem {

@@ -390,6 +390,8 @@ fn a_configuration_is_refused_however_it_is_read() {
         ("gruop = 1", ConfigErrorKind::UnknownKey, "did you mean `group`?"),
         ("early_commit = true", ConfigErrorKind::UnknownKey, "was removed"),
         ("mode = 'rfat'", ConfigErrorKind::Syntax, "unknown variant `rfat`"),
+        ("[limits]\nrequest_max = 'big'", ConfigErrorKind::Syntax, "limits.request_max` is invalid"),
+        ("[[nodes]]\nid = 'one'", ConfigErrorKind::Syntax, "nodes[0].id` is invalid"),
         ("ttl = 256", ConfigErrorKind::Invalid, "must be from 0 to 255"),
         ("durability = 'sync'", ConfigErrorKind::Invalid, "`data_dir` is not set"),
         ("[[nodes]]\nid = 1\nadvertise = '10.0.0.1:7400'", ConfigErrorKind::Invalid, "need the same key"),
@@ -400,6 +402,39 @@ fn a_configuration_is_refused_however_it_is_read() {
         }
     }
     assert_parse_error("port = 8080\n[hovercraft]\nmode = 'rfat'", "line 3");
+}
+
+#[test]
+fn a_misspelt_table_is_reported_before_the_keys_of_the_application() {
+    assert_parse_error("address = 1\n[hovercarft]\ngroup = 2", "`hovercarft` (did you mean `hovercraft`?)");
+    ClusterConfig::parse("[hovercarft]\n[hovercraft]").expect("the other table is the application's");
+}
+
+#[test]
+fn keys_beside_the_table_cause_warnings() {
+    let warnings = |text: &str| {
+        let parsed = ClusterConfig::parse(text).unwrap().warnings();
+        assert_eq!(toml::from_str::<ClusterConfig>(text).unwrap().warnings(), parsed);
+        parsed
+    };
+
+    for (key, text) in [
+        ("data_dir", "data_dir = 'data'\n[hovercraft]"),
+        ("key_file", "key_file = 'key'\n[hovercraft]"),
+        ("nodes", "[hovercraft]\n[[nodes]]\nid = 1\nadvertise = '127.0.0.1:7400'"),
+        ("limits", "[hovercraft]\n[limits]\nrequest_max = 1000"),
+    ] {
+        let found = warnings(text);
+        assert!(found.len() == 1 && found[0].starts_with(&format!("`{key}` is outside")), "{found:?}");
+    }
+    for own in [
+        "port = 8080\n[hovercraft]",
+        "[hovercraft]\n[limits]\ncart_items = 10",
+        "group = 'staff'\n[hovercraft]\ngroup = 2",
+        "data_dir = 'uploads'\n[hovercraft]\ndurability = 'memory'",
+    ] {
+        assert_eq!(warnings(own), [] as [&str; 0], "{own}");
+    }
 }
 
 fn assert_parse_error(text: &str, expected: &str) {

@@ -57,7 +57,7 @@ fn tables<'a>(file: &'a Table, section: &str) -> Vec<(String, &'a Table)> {
 }
 
 /// Whether `name` is probably a misspelling of `candidate`.
-fn is_near(name: &str, candidate: &str) -> bool {
+pub(super) fn is_near(name: &str, candidate: &str) -> bool {
     distance(name, candidate) <= name.len().max(candidate.len()) / 2
 }
 

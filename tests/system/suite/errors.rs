@@ -92,7 +92,8 @@ fn a_port_in_use_is_named() {
     });
     let finished = config.node("2");
     let why = finished.bad(1);
-    assert!(why.contains("already in use") && why.contains("`requests`") && why.contains("ss -ulnp"), "{why}");
+    assert!(why.contains("already in use") && why.contains("ss -ulnp"), "{why}");
+    assert!(why.contains("`advertise`") && why.contains("`requests`"), "{why}");
 
     // `up` prints the same error and stops the other nodes.
     let directory = fresh_directory();

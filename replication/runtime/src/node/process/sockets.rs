@@ -89,15 +89,19 @@ pub fn open(
     let system = |source| StartError::Setup(SetupError::System { what: "open a socket", source });
     let (request_group, peer_group) = (config.request_fan_out(), config.peer_fan_out());
 
-    let requests = bind("requests", entry.local(entry.requests))?;
+    // A port in `listen` moves all sockets, so errors have to name that key.
+    let has_own_ports = entry.listen.is_some_and(|listen| listen.port() != 0);
+    let bind_local = |field, address| bind(if has_own_ports { "listen" } else { field }, entry.local(address));
+
+    let requests = bind_local("requests", entry.requests)?;
     let group_requests = match (config.fan_out, entry.group_requests) {
-        (FanOut::Unicast, Some(address)) => bind("group_requests", entry.local(address))?,
+        (FanOut::Unicast, Some(address)) => bind_local("group_requests", address)?,
         // Requests for all nodes arrive at `requests`. A socket without a port keeps the numbers of
         // the others.
         (FanOut::Unicast, None) => Socket::new(Domain::IPV4, Type::DGRAM, None).map_err(system)?.into(),
         (FanOut::Auto, _) => request_group.join(entry.requests).map_err(in_field("request_group"))?,
     };
-    let peers = bind("peers", entry.local(entry.peers))?;
+    let peers = bind_local("peers", entry.peers)?;
     peer_group.configure_sender(&peers, config.ttl).map_err(sender("peer_group"))?;
     let joined = match config.fan_out {
         FanOut::Auto => Some(peer_group.join(entry.peers).map_err(in_field("peer_group"))?),
