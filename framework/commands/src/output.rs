@@ -156,7 +156,9 @@ impl From<OperatorError> for Failure {
                 .todo("Start the cluster, or add a current member to the configuration."),
             OperatorError::Refused(refusal) => match refusal.reason {
                 RefusalReason::InvalidCommand => Self::usage(failure.what()),
-                RefusalReason::NoQuorum => failure.todo("Start the nodes that are down, then repeat the command."),
+                RefusalReason::NoQuorum => {
+                    failure.todo("Read the logs of the nodes that are down, bring them back, and repeat the command.")
+                }
                 RefusalReason::Busy | RefusalReason::NotLeader => failure
                     .means("The command was repeated until its timeout.")
                     .todo("Check `hovercraft status`, and repeat the command later."),

@@ -13,7 +13,7 @@ use hovercraft_runtime::metrics::telemetry::{STAGES, TOTAL, stage_name};
 use super::finding::Finding;
 use super::finding::Severity::{Advice, Critical, Warning};
 use super::interval::{Activity, Interval};
-use super::outage::{START_IT, halt_remedy, outage};
+use super::outage::{FIND_OUT_WHY, halt_remedy, outage};
 use crate::output::{counted, short_bytes, short_time};
 use crate::reports::{counter, describe_quota, waits};
 
@@ -55,12 +55,13 @@ pub fn diagnose(interval: &Interval) -> Vec<Finding> {
         findings.extend(missed_requests(interval, node));
         findings.extend(interval.leader().and_then(|leader| outdated(leader, node).or_else(|| behind(node))));
     }
-    let down = |name: String| Warning.of("NodeDown", format!("{name} does not answer")).todo(START_IT);
+    let down = |name: String| Warning.of("NodeDown", format!("{name} does not answer")).todo(FIND_OUT_WHY);
     findings.extend(interval.silent.iter().map(|id| down(format!("n{id}"))));
     findings.extend(interval.leader().iter().flat_map(|leader| &leader.awaited).map(|id| {
-        Warning
-            .of("NodeDown", format!("n{id} has lost its state and has not joined again"))
-            .todo(format!("Read its log, and start it. If it is gone for good, run `hovercraft cluster remove {id}`."))
+        Warning.of("NodeDown", format!("n{id} has lost its state and has not joined again")).todo(format!(
+            "Read its log, and start it if it does not run. If it is gone for good, run \
+                 `hovercraft cluster remove {id}`."
+        ))
     }));
     findings.extend(
         [elections, overload, slow_operations, upgrade, unused_aggregator].iter().filter_map(|rule| rule(interval)),
@@ -180,7 +181,7 @@ fn behind(node: &Activity) -> Option<Finding> {
     let todo = match node.now.leader {
         _ if node.now.damage.is_some() => "Read its log, which shows the progress of the repair.",
         0 => "Read its log, and check the network between this node and the leader.",
-        _ => "Wait if it has just started. If its lag grows, reduce the load, and open it in `hovercraft top`.",
+        _ => "Wait if it has just started. If its lag grows, reduce the load, and run `hovercraft status --verbose`.",
     };
     Some(Warning.of("NodeBehind", format!("n{} is not ready: {reason}", node.now.node)).todo(todo))
 }
@@ -354,7 +355,7 @@ pub(crate) fn unsafe_rollback(report: &StatusReport) -> Option<Finding> {
 
 fn elections(interval: &Interval) -> Option<Finding> {
     let won = interval.increase("node.elections_won");
-    let todo = "Read the logs of the former leaders. `hovercraft top` shows what started each election.";
+    let todo = "Read the logs of the former leaders and of their successors.";
     (won > 1).then(|| Warning.of("LeaderFlapping", format!("the leader has changed {won} times")).todo(todo))
 }
 

@@ -13,9 +13,13 @@ use crate::reports::waits;
 
 /// Name of the finding that the cluster does not serve.
 pub(super) const NOT_SERVING: &str = "NotServing";
-/// The remedy for a process that does not answer.
-pub(super) const START_IT: &str =
-    "Read its log, and start it. If it runs, check its address, its key file and the firewall.";
+/// The remedy for a process that does not answer. It may well run: an embedded node that restarts
+/// after a failure is silent, and only its log and `/readyz` have the reason.
+pub(super) const FIND_OUT_WHY: &str = "Read its log, or `/readyz` at its `metrics` address, for the reason. If it does \
+    not run, start it. If it reports no fault, check its address, its key file and the firewall.";
+/// The same remedy for all nodes.
+const FIND_OUT_WHY_ALL: &str = "Read their logs, or `/readyz` at their `metrics` addresses, for the reason. Start those \
+    that do not run. If they report no fault, check their addresses, the key file and the firewall.";
 
 /// Returns a finding if the cluster does not serve. Its first line is a summary, and each node has
 /// a further line, with indented details. `silent` has the nodes that sent no report.
@@ -25,9 +29,7 @@ pub(crate) fn outage(reports: &[&StatusReport], silent: &[u32]) -> Option<Findin
     }
     let Some(newest) = reports.iter().max_by_key(|report| report.epoch) else {
         let finding = Severity::Critical.of(NOT_SERVING, "the cluster does not serve: no node answers");
-        return Some(
-            finding.todo("Start the nodes. If they run, check their addresses, the firewall and the key file."),
-        );
+        return Some(finding.todo(FIND_OUT_WHY_ALL));
     };
 
     let voters = &newest.voters;
@@ -43,7 +45,7 @@ pub(crate) fn outage(reports: &[&StatusReport], silent: &[u32]) -> Option<Findin
             None => describe(report),
         });
     }
-    lines.extend(silent.iter().map(|id| format!("n{id} does not answer\n  {START_IT}")));
+    lines.extend(silent.iter().map(|id| format!("n{id} does not answer\n  {FIND_OUT_WHY}")));
 
     let finding = Severity::Critical.of(NOT_SERVING, lines.join("\n"));
     Some(if !voters.is_empty() && intact <= voters.len() / 2 {
@@ -125,7 +127,10 @@ fn remedy_without_majority(reports: &[&StatusReport], voters: &[u32]) -> String 
     };
 
     if voters.iter().any(|id| reports.iter().all(|report| report.node != *id || report.is_waiting())) {
-        return format!("Start the missing voters with their data. Only if it is lost for good, {last_resort}.");
+        return format!(
+            "Read the logs of the missing voters, and bring them back with their data. Only if it is lost for good, \
+             {last_resort}."
+        );
     }
     let lost_states = reports.iter().filter_map(|report| report.damage).filter(|lost| lost.is_state);
     match lost_states.map(|lost| lost.index).min() {
@@ -159,10 +164,20 @@ mod tests {
         assert!(too_old.contains("cannot repair") && too_old.contains("cluster recover 3"), "{too_old}");
         let all_lost = remedy(without_state(3));
         assert!(all_lost.contains("cluster restore") && !all_lost.contains("recover"), "{all_lost}");
-        assert!(remedy(intact(3, 100)).starts_with("Read the logs"));
+        assert!(remedy(intact(3, 100)).starts_with("Read the logs of the nodes under repair"));
 
         let one_down = outage(&[&without_state(1), &intact(2, 5)], &[3]).unwrap();
-        assert!(one_down.todo.starts_with("Start the missing") && one_down.what.contains("n3 does not answer"));
+        assert!(
+            one_down.todo.starts_with("Read the logs of the missing") && one_down.what.contains("n3 does not answer")
+        );
+    }
+
+    #[test]
+    fn the_advice_for_silent_nodes_starts_with_their_logs() {
+        let all = outage(&[], &[1, 2, 3]).unwrap().todo;
+        assert!(all.starts_with("Read their logs, or `/readyz`"), "{all}");
+        let some = outage(&[&intact(1, 9)], &[2, 3]).unwrap().what;
+        assert!(some.contains("n2 does not answer\n  Read its log, or `/readyz`"), "{some}");
     }
 
     #[test]

@@ -14,8 +14,8 @@ use r2p2::client::SubmitError;
 pub enum OperatorError {
     /// No node answered.
     #[error(
-        "no node answers at {}; check that the nodes are running, that these are their `requests` addresses, and that \
-         this program has the key of the cluster",
+        "no node answers at {}; read their logs or `/readyz` for the reason. If they run and report no fault, check \
+         that these are their addresses, and that this program has the key of the cluster",
         asked.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
     )]
     NoReply {
@@ -158,8 +158,9 @@ pub enum InitError {
     /// These nodes have not answered, so `cluster init` cannot rule out that they already have
     /// data.
     #[error(
-        "these nodes do not answer, so nothing was changed: {}. Start them, and check addresses and key file. \
-         `hovercraft cluster init --without ID` begins without a node that has never run or is lost for good",
+        "these nodes do not answer, so nothing was changed: {}. Read their logs, and start those that do not run. If \
+         they report no fault, check addresses and key file. `hovercraft cluster init --without ID` begins \
+         without a node that has never run or is lost for good",
         .0.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
     )]
     Silent(Vec<NodeId>),

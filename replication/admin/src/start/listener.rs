@@ -119,8 +119,8 @@ impl<'a> Listener<'a> {
                  nodes that have its data; if none has, read `hovercraft cluster recover --help`"
             }
             (true, false) => {
-                ". Start the other nodes, and check addresses and key file. If no node has data, read `hovercraft \
-                 cluster recover --help`"
+                ". Read the logs of the other nodes, and start those that do not run. If they report no fault, check \
+                 addresses and key file. If no node has data, read `hovercraft cluster recover --help`"
             }
         };
         (self.may_ask, self.hears_data) = (is_silent, !is_silent && self.hears_data);

@@ -34,8 +34,8 @@ pub(super) enum Wait {
     NoNode,
     /// Members have answered, but have no leader that could add the node.
     #[error(
-        "its cluster has no leader that could add it. Start the missing nodes; if a majority has lost its data, read \
-         `hovercraft cluster recover --help`"
+        "its cluster has no leader that could add it. Read the logs of the missing nodes, and bring them back; if a \
+         majority has lost its data, read `hovercraft cluster recover --help`"
     )]
     NoLeader,
     /// The group expects this node at another address.

@@ -21,8 +21,8 @@ pub enum LastError {
     /// No packet from a node has arrived recently. Either the nodes are down, or they do not know
     /// the client's key and ignore it; the client cannot tell which.
     #[error(
-        "no node answers; check with `hovercraft status` that a majority of the nodes is running, and that the key of \
-         this client belongs to this cluster and was not replaced"
+        "no node answers; read the nodes' logs or `/readyz` for the reason, or run `hovercraft status`. If they run \
+         and report no fault, check that the key of this client belongs to this cluster and was not replaced"
     )]
     NoNode,
     /// The only nodes that answer have no data yet: they still wait to become members of a cluster.

@@ -12,8 +12,8 @@ use crate::id::{MemberId, NodeId};
 pub enum StorageError {
     /// The disk is full.
     #[error(
-        "the disk is full: {0}. No acknowledged request is lost; free disk space and start the node again, or move its \
-         directory to a larger disk"
+        "the disk is full: {0}. No acknowledged request is lost; free disk space, or move the node's directory to a \
+         larger disk, so that its next start succeeds"
     )]
     Full(Fault),
     /// The service has returned an error or panicked while it wrote a snapshot.
@@ -26,8 +26,8 @@ pub enum StorageError {
     Io(Fault),
     /// The process or the system has reached its limit on open files.
     #[error(
-        "no further file can be opened: {0}. No acknowledged request is lost; raise the limit (`ulimit -n`, or \
-         LimitNOFILE= for systemd), and start the node again"
+        "no further file can be opened: {0}. No acknowledged request is lost; close other files of this process, or \
+         raise the limit (`ulimit -n`, or LimitNOFILE= for systemd), so that the node's next start succeeds"
     )]
     OpenFiles(Fault),
     /// The stored data differs from what was written.

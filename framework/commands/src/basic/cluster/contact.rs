@@ -66,7 +66,7 @@ impl Drop for Contact {
 /// Returns the error of a command that timed out while it waited for a leader.
 pub(super) fn no_leader() -> Failure {
     Failure::new("the nodes that answer have no leader")
-        .todo("Run `hovercraft doctor`, start the nodes that are down, and repeat the command.")
+        .todo("Run `hovercraft doctor`, read the logs of the nodes that do not answer, and repeat the command.")
 }
 
 /// Parses a node id, written as `3` or `n3`.

@@ -215,7 +215,7 @@ impl Survey {
         if self.members()?.membership.is_quorum(is_running) {
             return None;
         }
-        Some("the leader has no contact with a majority of the voters; start the missing ones")
+        Some("the leader has no contact with a majority of the voters; read the logs of the missing ones")
     }
 
     /// Returns the outage or the problem of the leader, in one line.

@@ -111,8 +111,8 @@ pub enum StopReason {
     #[error(
         "node {by} knows that {me:?} had stored batch {stored}, but its data ({loaded} batches at its start) lacks \
          that one: it is a stale store, or a power failure has taken its end. So the node has forgotten votes and \
-         acknowledgements (protocol.md §7.5). Start it again: it keeps its old data aside, and joins the group as a \
-         new member"
+         acknowledgements (protocol.md §7.5). At its next start, it keeps its old data aside, and joins the group as \
+         a new member"
     )]
     StaleStore {
         /// The peer that detected the loss. It remembers that this node had persisted a write batch
@@ -159,7 +159,7 @@ pub enum StopReason {
     /// entry. This node cannot roll back, because it has no snapshot from before the entry.
     #[error(
         "the group skips entry {index}, on which the service has panicked, but this node has no snapshot from before \
-         it. Start the node again: with durability `os` or `sync` it executes its log without the entry, and with \
+         it. Its next start resolves that: with durability `os` or `sync` it executes its log without the entry, and with \
          `memory` it receives the state of another node"
     )]
     CannotSkip {
