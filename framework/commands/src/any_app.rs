@@ -24,6 +24,9 @@ use crate::requests::Draw;
 use crate::runnable::{Runnable, from_text, to_json};
 use crate::versions::Candidate;
 
+/// Number of random requests among which `up` looks for a read to suggest.
+const SAMPLES: usize = 200;
+
 /// A subcommand of this program that runs a TCP server through which clients use the service.
 #[derive(Clone, Copy, Debug)]
 pub struct FrontEnd {
@@ -197,7 +200,7 @@ impl AnyApp {
         self.checked = Some(Box::new(move |_| {
             let new = Arc::clone(&new);
             let replica = move || Replica::new(new().into_state_machine());
-            Box::new(Replay::new(Arc::clone(&draw), replica, S::request_text))
+            Box::new(Replay::new(Arc::clone(&draw), replica, request_text::<K, S>, reply_text::<K, S>))
         }));
     }
 
@@ -289,13 +292,37 @@ impl AnyApp {
     /// Returns the arguments of a command that the user can try on a new cluster, such as `call`
     /// with a sample request.
     pub(crate) fn suggest(&self) -> String {
-        let sample = || {
-            let (_, request) = self.requests.as_ref()?(&mut SmallRng::seed_from_u64(1), 0);
+        self.suggestion.clone().or_else(|| self.sample_call()).unwrap_or_else(|| "status".to_owned())
+    }
+
+    /// Returns a `call` with a short random request. It prefers a read, because the cluster may have
+    /// real data.
+    fn sample_call(&self) -> Option<String> {
+        let draw = self.requests.as_ref()?;
+        let mut rng = SmallRng::seed_from_u64(1);
+        let samples = (0..SAMPLES).filter_map(|_| {
+            let (class, request) = draw(&mut rng, 0);
             let text = (self.show_request)(&request).filter(|text| text.len() < 100 && !text.contains('\''))?;
-            let is_word = text.chars().all(char::is_alphanumeric);
-            Some(if is_word { format!("call {text}") } else { format!("call '{text}'") })
-        };
-        self.suggestion.clone().or_else(sample).unwrap_or_else(|| "status".to_owned())
+            Some((class, text))
+        });
+        let (_, text) = samples.min_by_key(|(class, _)| *class != Class::Read)?;
+
+        let is_word = text.chars().all(char::is_alphanumeric);
+        Some(if is_word { format!("call {text}") } else { format!("call '{text}'") })
+    }
+}
+
+/// Formats a request for a message, as JSON if it has that form.
+fn request_text<K, S: Runnable<K>>(request: &[u8]) -> String {
+    S::show_request(request).unwrap_or_else(|| S::request_text(request))
+}
+
+/// Formats a reply for a message, as JSON if it has that form.
+fn reply_text<K, S: Runnable<K>>(reply: &[u8]) -> String {
+    let reply = Bytes::copy_from_slice(reply);
+    match S::show_reply(&reply) {
+        Ok(json) if S::MEDIA_TYPE == "application/json" => String::from_utf8_lossy(&json).into_owned(),
+        _ => format!("{reply:?}"),
     }
 }
 
@@ -304,4 +331,62 @@ fn class<K, S: Runnable<K>>(request: &Bytes) -> Class {
     let request = &request[..];
     // After a panic only the cluster can say that the request has no effect.
     std::panic::catch_unwind(|| <S::Machine as StateMachine>::classify(request)).unwrap_or(Class::Write)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicU32, Ordering};
+
+    use hovercraft_core::service::encode;
+    use hovercraft_core::{Context, QueryContext, Service};
+    use serde::{Deserialize, Serialize};
+
+    use super::*;
+
+    #[derive(Serialize, Deserialize)]
+    enum Request {
+        Reset,
+        Show,
+    }
+
+    #[derive(Default, Serialize, Deserialize)]
+    struct Stock(u32);
+
+    impl Service for Stock {
+        type Request = Request;
+        type Reply = Vec<u32>;
+        type Event = ();
+
+        fn classify(request: &Request) -> Class {
+            if matches!(request, Request::Show) { Class::Read } else { Class::Write }
+        }
+
+        fn apply(&mut self, _: Request, _: &mut Context<'_>) -> Vec<u32> {
+            vec![std::mem::take(&mut self.0)]
+        }
+
+        fn query(&self, _: Request, _: &QueryContext) -> Vec<u32> {
+            vec![self.0]
+        }
+    }
+
+    #[test]
+    fn a_read_is_suggested_if_there_is_one() {
+        let suggestion = |read_at: u32| {
+            let drawn = AtomicU32::new(0);
+            let mut app = AnyApp::new("stock", |_| Ok(Stock::default()));
+            app.set_requests(Arc::new(Stock::default), move |_, _| {
+                if drawn.fetch_add(1, Ordering::Relaxed) == read_at { Request::Show } else { Request::Reset }
+            });
+            app.suggest()
+        };
+        assert_eq!(suggestion(50), "call Show");
+        assert_eq!(suggestion(u32::MAX), "call Reset");
+    }
+
+    #[test]
+    fn replies_are_shown_as_json() {
+        assert_eq!(reply_text::<_, Stock>(&encode(&vec![3_u32, 4])), "[3,4]");
+        assert_eq!(reply_text::<_, Stock>(b"\x09"), r#"b"\t""#, "this is not a reply of the service");
+    }
 }

@@ -6,9 +6,6 @@ use hovercraft_core::service::{Descriptor, Effects, Machine, Reply, SessionEnd, 
 use hovercraft_core::{Class, ClientId, Context, QueryContext};
 use serde::{Deserialize, Serialize};
 
-/// Maximum length of a reply from a `Replica`, in bytes. No cluster allows longer replies.
-const REPLY_MAX: usize = 16 << 20;
-
 /// A call that a node makes to its service.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum Call {
@@ -52,9 +49,10 @@ impl Replica {
         }
     }
 
-    /// Executes a call, and returns its reply. The reply is empty for timers and session callbacks.
-    pub(crate) fn execute(&mut self, at: QueryContext, call: &Call) -> Reply {
-        let mut reply = Reply::new(REPLY_MAX);
+    /// Executes a call, and returns its reply of at most `reply_max` bytes. The reply is empty for
+    /// timers and session callbacks.
+    pub(crate) fn execute(&mut self, at: QueryContext, call: &Call, reply_max: usize) -> Reply {
+        let mut reply = Reply::new(reply_max);
         self.effects.messages.clear();
         if let Call::Timer(id) = call {
             self.effects.timers.cancel(*id);

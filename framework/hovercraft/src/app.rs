@@ -68,7 +68,7 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
     }
 
     /// Sets the command that `up` suggests when the cluster is ready, without the name of the
-    /// program [default: `call` with a random request].
+    /// program [default: `call` with a random request, a read if possible].
     pub fn suggest(mut self, arguments: impl Into<String>) -> Self {
         self.app.suggestion = Some(arguments.into());
         self

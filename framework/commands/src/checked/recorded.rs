@@ -1,11 +1,8 @@
 //! A service that records its calls, so that a copy can execute them again.
 
 use bytes::{BufMut, Bytes, BytesMut};
-use hovercraft_core::service::{
-    AgreedClock, BoxError, Metrics, Reply, SessionEnd, StateMachine, Timeline, UnixTime, decode, encode,
-};
+use hovercraft_core::service::{BoxError, Metrics, RecordedContext, Reply, SessionEnd, StateMachine, decode, encode};
 use hovercraft_core::{Class, ClientId, Context, QueryContext};
-use r2p2::Instant;
 use serde::{Deserialize, Serialize};
 
 use crate::replica::Call;
@@ -18,64 +15,25 @@ pub(super) const OPERATION: u8 = 0;
 pub(super) const RECORD: u8 = 1;
 /// Length of a request's header in bytes: one byte for the kind, and an 8-byte number.
 pub(super) const HEAD_LEN: usize = 9;
-/// Upper bound in bytes on an encoded [`Place`], the recorded context of a service call. This much
-/// room is reserved for it in a reply.
-const PLACE_LEN_MAX: usize = 140;
-
-/// The context in which a node called the service: log index, time, version, seed and client. A
-/// replay repeats the call with it.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(super) struct Place {
-    pub(super) index: u64,
-    now: u64,
-    version: u32,
-    seed: u64,
-    token: u64,
-    client: Option<ClientId>,
-    /// The replicated wall clock during the recorded call of the service, as the fields `zero` and
-    /// `floor` of [`AgreedClock`]. `zero` is the time of day at which the timestamps in log entries
-    /// would be 0. `floor` is a lower bound on the time of day.
-    clock: (UnixTime, UnixTime),
-    timeline: Timeline,
-    reply_max: usize,
-}
-
-impl Place {
-    fn of(at: &QueryContext) -> Self {
-        Self {
-            index: at.index(),
-            now: at.now().as_nanos(),
-            version: at.version(),
-            seed: at.seed(),
-            token: at.token(),
-            client: at.client(),
-            clock: (at.clock().zero, at.clock().floor),
-            timeline: at.timeline(),
-            reply_max: at.reply_max(),
-        }
-    }
-
-    pub(super) fn context(self) -> QueryContext {
-        let (zero, floor) = self.clock;
-        let at = QueryContext::at(self.index)
-            .with_time(Instant::from_nanos(self.now))
-            .with_timeline(self.timeline)
-            .with_token(self.token)
-            .with_reply_max(self.reply_max);
-        let at = at.with_version(self.version).with_seed(self.seed).with_clock(AgreedClock { zero, floor });
-        self.client.map_or(at, |client| at.with_client(client))
-    }
-}
+/// Bytes of each reply that are reserved for the context of the call, and for the length of the
+/// service's own reply.
+const RESERVED: usize = RecordedContext::LEN_MAX + 5;
 
 /// Record of a call that changed the service's state, kept so that another copy of the service can
 /// replay it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Executed {
-    pub(super) place: Place,
+    pub(super) context: RecordedContext,
     pub(super) call: Call,
     /// If this call executed a client's write: the number with which the client has tagged that
     /// write.
     pub(super) operation: Option<u64>,
+}
+
+impl Executed {
+    pub(super) const fn index(&self) -> u64 {
+        self.context.0.index()
+    }
 }
 
 /// Wraps a service and records every call that changes its state, so that a copy can replay them.
@@ -92,7 +50,7 @@ impl<M> Recorded<M> {
     }
 
     fn record(&mut self, at: &QueryContext, call: Call, operation: Option<u64>) {
-        self.executed.push(Executed { place: Place::of(at), call, operation });
+        self.executed.push(Executed { context: RecordedContext(*at), call, operation });
     }
 
     /// Writes the recorded calls of the service into `reply`, starting with call number `first`,
@@ -128,10 +86,9 @@ pub(super) fn join(kind: u8, number: u64, body: &[u8]) -> Bytes {
 }
 
 /// Calls `execute` to produce the service's reply, and writes that reply to `reply`. A successful
-/// reply is prefixed with a [`Place`], which records the log index, time and other context of the
-/// call from `at`.
+/// reply is prefixed with `at`, the context of the call.
 fn reply_at(at: &QueryContext, reply: &mut Reply, execute: impl FnOnce(&mut Reply)) {
-    let mut own = Reply::new(reply.remaining().saturating_sub(PLACE_LEN_MAX));
+    let mut own = Reply::new(reply.remaining().saturating_sub(RESERVED));
     execute(&mut own);
     if own.refused() {
         reply.refuse(&String::from_utf8_lossy(own.as_bytes()));
@@ -141,7 +98,7 @@ fn reply_at(at: &QueryContext, reply: &mut Reply, execute: impl FnOnce(&mut Repl
         // The service's reply is too long. Exceed this limit too, so that the node reports it.
         reply.write(&vec![0; reply.remaining() + 1]);
     } else {
-        reply.write(&encode(&(Place::of(at), own.as_bytes())));
+        reply.write(&encode(&(RecordedContext(*at), own.as_bytes())));
     }
 }
 
@@ -164,7 +121,7 @@ impl<M: StateMachine> StateMachine for Recorded<M> {
         let Some((OPERATION, number, body)) = split(request) else {
             return reply.refuse("only `demo` uses this cluster");
         };
-        context.set_reply_max(context.reply_max().saturating_sub(PLACE_LEN_MAX));
+        context.set_reply_max(context.reply_max().saturating_sub(RESERVED));
         let at = **context;
         self.record(&at, Call::Write(body.to_vec()), Some(number));
         let body = request.slice(HEAD_LEN..);
@@ -175,7 +132,7 @@ impl<M: StateMachine> StateMachine for Recorded<M> {
         match split(request) {
             Some((OPERATION, ..)) => {
                 let body = request.slice(HEAD_LEN..);
-                let context = &context.with_reply_max(context.reply_max().saturating_sub(PLACE_LEN_MAX));
+                let context = &context.with_reply_max(context.reply_max().saturating_sub(RESERVED));
                 reply_at(context, reply, |reply| self.machine.query(&body, context, reply));
             }
             Some((RECORD, first, _)) => self.report(first, reply),

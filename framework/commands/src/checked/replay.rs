@@ -9,14 +9,15 @@ use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use bytes::{Buf, Bytes};
-use hovercraft_core::service::decode;
+use hovercraft_core::QueryContext;
+use hovercraft_core::service::{RecordedContext, decode};
 use hovercraft_runtime::client::Class;
 use r2p2::Instant;
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
 
 use super::load::{CheckedClient, CheckedLoad, ClientHistory, Judgement};
-use super::recorded::{Executed, HEAD_LEN, OPERATION, Place, RECORD, join, split};
+use super::recorded::{Executed, HEAD_LEN, OPERATION, RECORD, join, split};
 use crate::output::Failure;
 use crate::replica::{Call, Replica};
 use crate::requests::Draw;
@@ -27,6 +28,7 @@ pub(crate) struct Replay {
     draw: Draw,
     replica: Box<dyn Fn() -> Replica + Send + Sync>,
     show_request: fn(&[u8]) -> String,
+    show_reply: fn(&[u8]) -> String,
     /// Number of operations that the demo's clients have generated so far.
     operations: AtomicU64,
 }
@@ -95,7 +97,7 @@ fn fetch(read: &mut dyn FnMut(Vec<Bytes>) -> Result<ClientHistory, Failure>) -> 
 struct Answered {
     call: Instant,
     ret: Instant,
-    place: Place,
+    context: QueryContext,
     number: u64,
     request: Bytes,
     reply: Vec<u8>,
@@ -106,45 +108,46 @@ impl Answered {
     /// Returns a sort key for the order in which operations took effect: the log index, and whether
     /// this is a read. A read sees the write at its own index, so it sorts after it.
     fn position(&self) -> (u64, bool) {
-        (self.place.index, !self.writes)
+        (self.context.index(), !self.writes)
     }
 }
 
 impl Replay {
     /// Creates a test load whose replies are checked by replaying the requests on a new copy of the
     /// service. `draw` generates the requests, `replica` creates that copy, and `show_request`
-    /// formats a request for error messages.
+    /// and `show_reply` format values for error messages.
     pub(crate) fn new(
         draw: Draw,
         replica: impl Fn() -> Replica + Send + Sync + 'static,
         show_request: fn(&[u8]) -> String,
+        show_reply: fn(&[u8]) -> String,
     ) -> Self {
-        Self { draw, replica: Box::new(replica), show_request, operations: AtomicU64::new(0) }
+        Self { draw, replica: Box::new(replica), show_request, show_reply, operations: AtomicU64::new(0) }
     }
 
     /// Replays the recorded calls on a new copy of the service, and compares the results with the
     /// clients' `history`.
     fn replay(&self, history: &ClientHistory, executed: &[Executed]) -> Judgement {
-        let writes = || executed.iter().filter_map(|executed| Some((executed.operation?, executed.place.index)));
+        let writes = || executed.iter().filter_map(|executed| Some((executed.operation?, executed.index())));
         let mut judgement = judgement(writes().count());
         let mut answered = Vec::new();
         for operation in history.operations() {
             let (Some(ret), Some(reply)) = (operation.ret, &operation.output) else { continue };
             let (class, request) = &operation.input;
-            let decoded: Result<(Place, Vec<u8>), _> = decode(reply);
-            let (Some((_, number, _)), Ok((place, reply))) = (split(request), decoded) else {
+            let decoded: Result<(RecordedContext, Vec<u8>), _> = decode(reply);
+            let (Some((_, number, _)), Ok((RecordedContext(context), reply))) = (split(request), decoded) else {
                 judgement.reason.get_or_insert_with(|| format!("a reply of {} bytes is malformed", reply.len()));
                 continue;
             };
             let (call, writes) = (operation.call, *class == Class::Write);
-            answered.push(Answered { call, ret, place, number, request: request.slice(HEAD_LEN..), reply, writes });
+            answered.push(Answered { call, ret, context, number, request: request.slice(HEAD_LEN..), reply, writes });
         }
 
         let mut places: BTreeMap<u64, u64> = BTreeMap::new();
         for (number, index) in writes() {
             judgement.duplicated += i128::from(places.insert(number, index).is_some());
         }
-        let is_lost = |write: &&Answered| write.writes && places.get(&write.number) != Some(&write.place.index);
+        let is_lost = |write: &&Answered| write.writes && places.get(&write.number) != Some(&write.context.index());
         judgement.lost_acknowledged = answered.iter().filter(is_lost).count() as i128;
 
         let violation = self.wrong_reply(&mut answered, executed).or_else(|| self.wrong_order(&mut answered));
@@ -158,34 +161,36 @@ impl Replay {
     fn wrong_reply(&self, answered: &mut [Answered], executed: &[Executed]) -> Option<String> {
         answered.sort_unstable_by_key(Answered::position);
         let mut replica = (self.replica)();
+        // A service may fill its reply up to the limit, so that has to be the node's.
+        let mut execute = |context: QueryContext, call: &Call| replica.execute(context, call, context.reply_max());
         let mut calls = executed.iter().peekable();
         let mut last = None;
         for operation in answered.iter() {
-            while let Some(call) = calls.next_if(|call| call.place.index <= operation.place.index) {
-                let reply = replica.execute(call.place.context(), &call.call);
+            while let Some(call) = calls.next_if(|call| call.index() <= operation.context.index()) {
+                let reply = execute(call.context.0, &call.call);
                 if call.operation.is_some() {
-                    last = Some((call.place.index, reply));
+                    last = Some((call.index(), reply));
                 }
             }
             let read;
             let expected = match &last {
-                Some((index, reply)) if operation.writes && *index == operation.place.index => reply,
+                Some((index, reply)) if operation.writes && *index == operation.context.index() => reply,
                 // The write is not in the record, so it counts as lost.
                 _ if operation.writes => continue,
                 _ => {
-                    read = replica.execute(operation.place.context(), &Call::Read(operation.request.to_vec()));
+                    read = execute(operation.context, &Call::Read(operation.request.to_vec()));
                     &read
                 }
             };
             if expected.as_bytes() != operation.reply {
                 return Some(format!(
-                    "the reply to {} at log entry {} was {:?}, but a new copy of the service that has executed the same \
-                     writes replies {:?}. A service may depend only on its state, the request and the context: look for \
+                    "the reply to {} at log entry {} was {}, but a new copy of the service that has executed the same \
+                     writes replies {}. A service may depend only on its state, the request and the context: look for \
                      the order of a HashMap, a clock, random numbers, or a global variable",
                     (self.show_request)(&operation.request),
-                    operation.place.index,
-                    Bytes::copy_from_slice(&operation.reply),
-                    Bytes::copy_from_slice(expected.as_bytes()),
+                    operation.context.index(),
+                    (self.show_reply)(&operation.reply),
+                    (self.show_reply)(expected.as_bytes()),
                 ));
             }
         }
@@ -208,7 +213,7 @@ impl Replay {
                 return Some(format!(
                     "{} took effect at log entry {}, although an operation at entry {} had ended before it began",
                     (self.show_request)(&operation.request),
-                    operation.place.index,
+                    operation.context.index(),
                     latest.0
                 ));
             }
@@ -221,13 +226,13 @@ impl Replay {
 mod tests {
     use std::sync::Arc;
 
-    use hovercraft_core::service::{BoxError, Effects, Reply, StateMachine};
-    use hovercraft_core::{Class, Context, QueryContext};
+    use hovercraft_core::service::{BoxError, Effects, Reply, StateMachine, encode};
+    use hovercraft_core::{Class, Context};
 
     use super::*;
     use crate::checked::recorded::Recorded;
 
-    /// Adds the requested number, and returns the sum.
+    /// Adds the requested number, and returns the sum. A write also returns what it knows of its caller.
     #[derive(Default)]
     struct Sum(u64);
 
@@ -235,9 +240,10 @@ mod tests {
         fn classify(request: &[u8]) -> Class {
             if request.is_empty() { Class::Read } else { Class::Write }
         }
-        fn apply(&mut self, request: &Bytes, _: &mut Context<'_>, reply: &mut Reply) {
+        fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
             self.0 += u64::from(request[0]);
-            reply.write(&self.0.to_be_bytes());
+            let seen = (context.is_operator(), context.client_key(), context.reply_max(), reply.remaining());
+            reply.write(&encode(&(self.0, seen)));
         }
         fn query(&self, _: &Bytes, _: &QueryContext, reply: &mut Reply) {
             reply.write(&self.0.to_be_bytes());
@@ -263,7 +269,8 @@ mod tests {
     impl Run {
         fn new() -> Self {
             let draw: Draw = Arc::new(|_, _| (Class::Write, Bytes::from_static(b"\x01")));
-            let load = Replay::new(draw, || Replica::new(Sum::default()), |request| format!("{request:?}"));
+            let show = |bytes: &[u8]| format!("{bytes:?}");
+            let load = Replay::new(draw, || Replica::new(Sum::default()), show, show);
             Self { load, machine: Recorded::new(Sum::default()), history: ClientHistory::new(), index: 0, time: 0 }
         }
 
@@ -274,11 +281,13 @@ mod tests {
 
         /// Executes a request, and returns the reply.
         fn execute(&mut self, request: &Bytes) -> Bytes {
-            let mut reply = Reply::new(200);
+            const REPLY_MAX: usize = 300;
+            let mut reply = Reply::new(REPLY_MAX);
             if Recorded::<Sum>::classify(request) == Class::Write {
                 self.index += 1;
                 let mut effects = Effects::default();
-                let mut context = Context::new(QueryContext::at(self.index).with_seed(7), &mut effects);
+                let at = QueryContext::at(self.index).with_seed(7).with_reply_max(REPLY_MAX);
+                let mut context = Context::new(at.with_client_key(3).with_operator_rights(), &mut effects);
                 StateMachine::apply(&mut self.machine, request, &mut context, &mut reply);
             } else {
                 StateMachine::query(&self.machine, request, &QueryContext::at(self.index), &mut reply);
@@ -361,7 +370,11 @@ mod tests {
         run.done(b"");
         let judgement = run.judge();
         assert!(!judgement.linearizable);
-        assert!(judgement.reason.is_some_and(|why| why.contains("HashMap")));
+        assert!(
+            judgement
+                .reason
+                .is_some_and(|why| why.contains("was [0, 0, 0, 0, 0, 0, 0, 2],") && why.contains("HashMap"))
+        );
     }
 
     #[test]

@@ -28,6 +28,7 @@ use std::{fs, io};
 
 use self::recording::Recording;
 pub use self::trial::Candidate;
+use crate::naming::program_name;
 use crate::output::Failure;
 use crate::requests::Draw;
 
@@ -54,7 +55,10 @@ pub fn check(candidate: &Candidate, directory: &Path) -> Result<(), Failure> {
     }
     Err(Failure::new(format!("version {version} is not recorded: there is no {}", path(directory, version).display()))
         .means("Without this file, no test notices a later change that breaks a cluster of this version.")
-        .todo(format!("Run `{}`, and commit the file.", record_command(directory))))
+        .todo(format!(
+            "Run `{}`, and commit the file. If your binary nests the commands, put their prefix before `record`.",
+            record_command(directory)
+        )))
 }
 
 /// Writes a file that records how the service's present version behaves. If that file exists and
@@ -115,11 +119,12 @@ fn compare(candidate: &Candidate, name: &str, recording: &Recording, directory: 
 /// Returns the shell command that saves a recording of the service's current version in
 /// `directory`. Tests later check newer code against that recording.
 fn record_command(directory: &Path) -> String {
-    if directory == Path::new(DIRECTORY) {
-        "cargo run -- record".to_owned()
-    } else {
-        format!("cargo run -- record {}", directory.display())
+    // Cargo supplies the first word. Further ones lead to the commands in a host's parser.
+    let mut command = "cargo run --".to_owned();
+    for word in program_name().split(' ').skip(1).chain(["record"]) {
+        command = format!("{command} {word}");
     }
+    if directory == Path::new(DIRECTORY) { command } else { format!("{command} {}", directory.display()) }
 }
 
 fn path(directory: &Path, version: u32) -> PathBuf {

@@ -37,6 +37,9 @@ const FORMAT: &str = "1";
 /// The wall-clock time at which the clock of a recording starts: 1 January 2026.
 const FOUNDED: UnixTime = UnixTime::from_nanos(1_767_225_600 * NANOS);
 
+/// The lowest number of a client key in a recording.
+const FIRST_KEY: u32 = 1000;
+
 /// Nanoseconds in a second.
 const NANOS: u64 = 1_000_000_000;
 
@@ -94,9 +97,15 @@ pub(super) struct Fact {
 impl Step {
     /// Returns the context that the service gets for this call while `version` is its active
     /// version.
+    ///
+    /// The clients share four keys, and those with an odd id are operators. So a history covers both
+    /// sides of a service's access control.
     pub(super) fn context(&self, version: u32) -> QueryContext {
         let at = context_at(self.index, self.now, version);
-        self.client.map_or(at, |client| at.with_client(client))
+        let Some(client) = self.client else { return at };
+
+        let at = at.with_client(client).with_client_key(FIRST_KEY + (client.0 % 4) as u32);
+        if client.0 % 2 == 1 { at.with_operator_rights() } else { at }
     }
 
     /// Returns a description of the step for error messages, such as "step 3, timer 7".

@@ -27,6 +27,9 @@ const STATE: u8 = 5;
 const PANIC: u8 = 6;
 /// Another reply, but only from version 2 on.
 const GUARDED: u8 = 7;
+/// Another reply, but only to some callers.
+const FOR_OPERATORS: u8 = 8;
+const FOR_OTHER_KEYS: u8 = 9;
 
 /// Leases that expire, and tell their holders.
 #[derive(Default, Serialize, Deserialize)]
@@ -55,7 +58,12 @@ impl<const VERSION: u32, const CHANGE: u8> Service for Leases<VERSION, CHANGE> {
         self.holders.insert(lease, context.client().unwrap());
         let term = Duration::from_millis(if CHANGE == TIMER { 501 } else { 500 });
         context.set_timer(lease.into(), context.now() + term).unwrap();
-        let is_changed = CHANGE == REPLY || (CHANGE == GUARDED && context.version() >= 2);
+        let is_changed = match CHANGE {
+            GUARDED => context.version() >= 2,
+            FOR_OPERATORS => context.is_operator(),
+            FOR_OTHER_KEYS => !context.is_operator() && context.client_key().is_some(),
+            _ => CHANGE == REPLY,
+        };
         self.holders.len() as u32 + u32::from(is_changed)
     }
 
@@ -206,6 +214,13 @@ fn a_higher_version_needs_the_old_behaviour_and_a_file_of_its_own() {
     assert_eq!(directory.add::<_, Leases<2, GUARDED>>(), Ok(()));
     assert_fails(directory.check::<_, Leases<2, REPLY>>(), &["while `context.version()` is 1", "delete ", "1.txt"]);
     assert_fails(directory.check::<_, First>(), &["2.txt"]);
+}
+
+#[test]
+fn a_change_that_depends_on_the_caller_is_found() {
+    let directory = Directory::with::<_, First>();
+    assert_fails(directory.check::<_, Leases<1, FOR_OPERATORS>>(), &["the write Lease("]);
+    assert_fails(directory.check::<_, Leases<1, FOR_OTHER_KEYS>>(), &["the write Lease("]);
 }
 
 #[test]

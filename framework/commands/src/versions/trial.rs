@@ -19,6 +19,9 @@ use crate::replica::{Call, Replica, Snapshot};
 /// of 2^-31.
 pub(super) const COPIES: usize = 32;
 
+/// Maximum length of a recorded reply, in bytes. No cluster allows longer replies.
+const REPLY_MAX: usize = 16 << 20;
+
 /// The text that is recorded as the result of a call that has panicked.
 const PANIC: &str = "panic";
 
@@ -115,7 +118,7 @@ impl<'a> Trial<'a> {
         if let Call::Timer(id) = step.call {
             before.cancel(id);
         }
-        let reply = match catch(|| replica.execute(step.context(self.in_force.version()), &step.call)) {
+        let reply = match catch(|| replica.execute(step.context(self.in_force.version()), &step.call, REPLY_MAX)) {
             Ok(reply) => reply,
             Err(text) => return vec![Fact { exact: PANIC.to_owned(), text }],
         };

@@ -33,7 +33,7 @@ impl fmt::Display for ClientId {
 }
 
 /// The sender of a request.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Caller {
     /// Id of the client session that sent the request. `None` if the request has no session, or if
     /// the client has asked to hide its session from the service (an anonymous session).
@@ -46,7 +46,7 @@ pub(crate) struct Caller {
 
 /// The value from which [`QueryContext::seed`] computes the random seed of a service call. The seed
 /// is computed on demand, because most calls never ask for it.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum Seed {
     Fixed(u64),
     /// A hash of the cluster id and the `seed` setting, which is mixed with what identifies the call.
@@ -54,7 +54,7 @@ pub(crate) enum Seed {
 }
 
 /// What distinguishes a call on partitions of a parallel service from others of the same operation.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct PartitionScope {
     /// One more than the number of the call's first partition, or 0 outside of any partition.
     ordinal: u8,
@@ -93,6 +93,43 @@ pub struct QueryContext {
     pub(crate) reply_max: u32,
 }
 
+/// A whole [`QueryContext`] in serializable form, so that another process can repeat a call.
+///
+/// The context itself is not serializable, because its layout must not end up in a service's state.
+#[doc(hidden)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct RecordedContext(#[serde(with = "ContextFields")] pub QueryContext);
+
+/// The compiler checks that this has every field, so a replay cannot lose a new one.
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "QueryContext")]
+struct ContextFields {
+    index: u64,
+    now: Instant,
+    version: u32,
+    seed: Seed,
+    caller: Caller,
+    #[serde(with = "ClockFields")]
+    clock: AgreedClock,
+    timeline: Timeline,
+    token_offset: u64,
+    partition: PartitionScope,
+    quota: u64,
+    reply_max: u32,
+}
+
+#[derive(Serialize, Deserialize)]
+#[serde(remote = "AgreedClock")]
+struct ClockFields {
+    zero: UnixTime,
+    floor: UnixTime,
+}
+
+impl RecordedContext {
+    /// Upper bound on the encoded length, in bytes.
+    pub const LEN_MAX: usize = 160;
+}
+
 impl QueryContext {
     /// Creates the context of a request at this index of the log, for replays and internal tests. The
     /// time and the seed are 0, the version is 1, a reply may have 64 KiB, and there is no client.
@@ -126,6 +163,13 @@ impl QueryContext {
     #[doc(hidden)]
     pub const fn with_client_key(self, number: u32) -> Self {
         Self { caller: Caller { key: number, ..self.caller }, ..self }
+    }
+
+    /// Returns this context with [`is_operator`](Self::is_operator) set.
+    #[must_use]
+    #[doc(hidden)]
+    pub const fn with_operator_rights(self) -> Self {
+        Self { caller: Caller { is_operator: true, ..self.caller }, ..self }
     }
 
     /// Returns this context with another value for [`now`](Self::now), the monotonic time that the
@@ -566,4 +610,32 @@ pub enum SessionEnd {
     /// revoked the client's authentication key. Or the session dates from an earlier [`Timeline`],
     /// such as before a restore or recovery of the cluster.
     Evicted,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::service::{decode, encode};
+
+    #[test]
+    fn the_largest_context_is_recorded_whole_and_within_its_bound() {
+        let latest = UnixTime::from_nanos(u64::MAX);
+        let largest = RecordedContext(QueryContext {
+            index: u64::MAX,
+            now: Instant::from_nanos(u64::MAX),
+            version: u32::MAX,
+            seed: Seed::OfCluster(u64::MAX),
+            caller: Caller { client: Some(ClientId(u64::MAX)), key: u32::MAX, is_operator: true },
+            clock: AgreedClock { zero: latest, floor: latest },
+            timeline: Timeline::from_numbers([u64::MAX; 5]),
+            token_offset: u64::MAX,
+            partition: PartitionScope { ordinal: u8::MAX, token_offset: u64::MAX },
+            quota: u64::MAX,
+            reply_max: u32::MAX,
+        });
+
+        let bytes = encode(&largest);
+        assert!(bytes.len() <= RecordedContext::LEN_MAX, "{}", bytes.len());
+        assert_eq!(decode(&bytes), Ok(largest));
+    }
 }

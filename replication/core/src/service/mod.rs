@@ -44,7 +44,7 @@ pub use adapter::Typed;
 pub use codec::{DecodeError, KEY_LEN_MAX, Message, decode, decode_message, encode, encoded_len};
 pub(crate) use codec::{encode_behind, type_name, without_paths};
 pub(crate) use context::{Caller, PartitionScope, Seed};
-pub use context::{ClientId, Context, Effects, QueryContext, SessionEnd};
+pub use context::{ClientId, Context, Effects, QueryContext, RecordedContext, SessionEnd};
 pub use idempotency::{InvalidKey, KEY_BYTES_MAX, KEY_EXPIRY, KEY_OF_SESSION, KEYS_MAX, check_key, with_key};
 pub use interface::Interface;
 pub use machine::Machine;
