@@ -27,7 +27,7 @@ use super::trial::{Bench, Trial, UNCERTAIN, marked};
         hovercraft bench run --rate 20k                       3 nodes, Poisson arrivals\n  \
         hovercraft bench run --window 8 --mode raft           closed loop, 8 operations per client\n  \
         hovercraft bench run --window 1 --clients 1 --pin 0   one client, everything on one core\n  \
-        hovercraft bench run --rate 5k --workload ycsb-e")]
+        hovercraft bench run --config cluster.toml            a running cluster")]
 pub struct Args {
     /// Offered load in operations per second, such as 20k (open loop).
     #[arg(long, value_name = "RATE", value_parser = super::parse_rate, conflicts_with = "window")]

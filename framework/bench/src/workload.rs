@@ -85,14 +85,13 @@ pub struct WorkloadOptions {
     #[arg(long, value_name = "TIME", value_parser = parse_service_time, default_value = "0", help_heading = "Load")]
     #[doc(hidden)]
     pub service_time: ServiceTime,
-    /// Share of operations that are reads, such as 50% or 0.5. The ycsb workloads define their own
-    /// share.
+    /// Share of operations that are reads, such as 50% or 0.5. Some workloads define their own share.
     #[arg(long, value_name = "SHARE", value_parser = parse_whole_share, default_value = "0", help_heading = "Load")]
     pub reads: f64,
     /// Number of records that the service is filled with, 1 to 10000000.
     #[arg(long, value_name = "N", default_value_t = WorkloadOptions::DEFAULT.records, value_parser = clap::value_parser!(u64).range(1..=RECORDS_MAX), help_heading = "Load")]
     pub records: u64,
-    /// Size of a value in bytes, at most 61440 [default: 24; 1000 for ycsb].
+    /// Size of a value in bytes, at most 61440 [default: 24, unless the workload has its own].
     #[arg(long, value_name = "BYTES", help_heading = "Load")]
     pub value_size: Option<usize>,
 }

@@ -17,7 +17,7 @@ pub fn missing_requests(command: &str) -> Failure {
     Failure::usage(format!("`hovercraft {command}` needs requests to send, and this program draws none"))
         .means("Only the author of a service knows which requests make sense.")
         .todo(
-            "In `main`, replace `hovercraft::main(name, new)` by \
-             `hovercraft::App::new(name, new).requests(|rng, client| …).run()`.",
+            "Give the service's `App` a generator: `hovercraft::App::new(name, new).requests(|rng, client| …)`. \
+             `hovercraft::main(name, new)` is short for `App::new(name, new).run()`.",
         )
 }

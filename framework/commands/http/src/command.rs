@@ -24,6 +24,8 @@ use crate::sites::Sites;
 /// On a loopback address the server answers only this user and root. On any other address it needs
 /// --tokens or --insecure. The files of tokens, keys and certificates may be replaced while it
 /// runs.
+///
+/// The examples assume `enum Request { Add { item: String, count: u32 } }`.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:\n  \
         hovercraft http --listen 127.0.0.1:8080\n  \

@@ -13,6 +13,8 @@ use crate::output::{Failure, read_stdin, say_value};
 ///
 /// The request is executed at most once, even if it has to be retransmitted. If there is no reply
 /// in time, the outcome is unknown, and the command says so.
+///
+/// The examples assume `enum Request { Show, Add { item: String, count: u32 } }`.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:\n  \
         hovercraft call Show\n  \

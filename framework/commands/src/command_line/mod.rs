@@ -189,6 +189,27 @@ mod tests {
     }
 
     #[test]
+    fn the_help_names_only_what_every_binary_has() {
+        let commands = all_commands(Vec::new());
+        let exists = |name: &str| commands.iter().any(|command| command.name() == name && !command.is_left_out());
+
+        let mut pending: Vec<_> =
+            commands.iter().map(|command| naming::rename_in_help(command.definition(), "TRIAL")).collect();
+        while let Some(mut command) = pending.pop() {
+            command.build();
+            pending.extend(command.get_subcommands().cloned());
+            let help = command.render_long_help().to_string();
+            let words: Vec<&str> = help.split([' ', '\n', '`', '.', ',']).filter(|word| !word.is_empty()).collect();
+            for pair in words.windows(2) {
+                assert!(pair[0] != "TRIAL" || exists(pair[1]), "there is no command `{}`:\n{help}", pair[1]);
+            }
+            for bundled in ["--app", "kv", "Redis", "redis"] {
+                assert!(!words.contains(&bundled), "`{bundled}` is in:\n{help}");
+            }
+        }
+    }
+
+    #[test]
     fn cluster_points_to_status() {
         for name in ["status", "members"] {
             let parsed = definition(&all_commands(Vec::new())).try_get_matches_from(["hovercraft", "cluster", name]);

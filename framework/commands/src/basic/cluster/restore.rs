@@ -42,7 +42,7 @@ pub(super) struct Args {
     #[arg(long)]
     latest: bool,
     /// Service that must be able to load the backup [default: the one that was backed up].
-    #[arg(long, value_parser = Catalog::names(catalog().apps.iter()))]
+    #[arg(long, value_parser = Catalog::names(catalog().apps.iter()), hide = catalog().apps.len() < 2)]
     app: Option<String>,
     /// Skip the check that the service can load the backup. Use this if the nodes run a service
     /// that this program does not contain.

@@ -44,7 +44,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "ID", requires = "before_start")]
     id: Option<u16>,
     /// Service that the node is to run [default: any that can load its data].
-    #[arg(long, value_parser = Catalog::names(catalog().apps.iter()), requires = "before_start")]
+    #[arg(long, value_parser = Catalog::names(catalog().apps.iter()), requires = "before_start", hide = catalog().apps.len() < 2)]
     app: Option<String>,
     /// Time for which the cluster is watched, in seconds.
     #[arg(long, value_name = "SECONDS", default_value = "2", value_parser = crate::command::parse_timeout)]

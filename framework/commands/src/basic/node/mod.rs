@@ -34,7 +34,7 @@ const NAMES_TIMEOUT: Duration = Duration::from_secs(30);
     Examples:\n  \
         hovercraft node --config cluster.toml --id 1\n  \
         hovercraft node --config cluster.toml --id 3 --join    a new node, or one on another machine\n  \
-        RUST_LOG=hovercraft=debug hovercraft node --config cluster.toml --id 2 --app counter")]
+        RUST_LOG=hovercraft=debug hovercraft node --config cluster.toml --id 2")]
 pub(crate) struct Args {
     /// Configuration of the cluster (TOML).
     #[arg(long, value_name = "FILE")]

@@ -22,7 +22,7 @@ use crate::processes::{self, Event, Events, NodeCommand, Process, Role};
 /// Start a cluster on this machine, and keep it running until Ctrl-C.
 ///
 /// Each node is a separate process. When the cluster is ready, one line on stdout lists its
-/// addresses and processes. `hovercraft kv`, `hovercraft status` and `hovercraft cluster` find the
+/// addresses and processes. `hovercraft call`, `hovercraft status` and `hovercraft cluster` find the
 /// cluster without options. Without --data, all state is kept in memory, and everything is removed
 /// at the end.
 #[derive(clap::Args, Debug)]
