@@ -227,18 +227,19 @@ fn the_group_continues_when_the_entry_on_which_the_service_panics_is_skipped() {
 }
 
 #[test]
-fn a_panic_in_apply_restarts_a_node_without_a_group() {
+fn a_panic_in_apply_stops_a_node_without_a_group() {
     let cluster = Cluster::start(1, |config| {
         config.mode = Mode::Unreplicated;
         config.fan_out = FanOut::Unicast;
     });
     let mut client = cluster.pipelined();
     client.submit(b"panic now").unwrap();
-    while cluster.node(0).restarts() == 0 {
+    while cluster.node(0).is_live() {
         assert_eq!(client.wait(Duration::from_millis(10)).unwrap(), []);
         cluster.guard();
     }
-    let error = cluster.node(0).last_error().unwrap();
+    let error = cluster.node(0).blocking_stopped().unwrap_err();
+    assert_eq!(cluster.node(0).restarts(), 0, "a restart would have lost the state unnoticed");
     assert_eq!(error.kind(), NodeErrorKind::Service, "{error}");
     assert!(error.to_string().contains("panic now"), "{error}");
 }

@@ -70,13 +70,10 @@ impl fmt::Display for ChangedReplies {
                  Then keep the old behaviour in the new program while `Context::version` is the old version. "
             };
             f.write_str(remedy)?;
-            // A different initial state already shows in the first hash.
-            if equal_at == 0 {
-                f.write_str(
-                    "Also check that both programs create the same initial state: the log is replayed on top of it, \
-                     so only a migration may change it. ",
-                )?;
-            }
+            f.write_str(
+                "Also check that both programs create the same initial state: the log is replayed on top of it, \
+                 so only a migration may change it. ",
+            )?;
         }
         write!(
             f,
@@ -104,7 +101,7 @@ mod tests {
             assert!(parts.iter().all(|part| text.contains(part)), "{text}");
             assert!(text.contains("`accept_changed_replies = 9`"), "{text}");
             assert_eq!(text.contains("not deterministic"), now == before, "{text}");
-            assert_eq!(text.contains("same initial state"), now == before || equal_at == 0, "{text}");
+            assert!(text.contains("same initial state"), "{text}");
             assert_eq!(text.contains("upgrade"), now != before, "{text}");
         }
     }
