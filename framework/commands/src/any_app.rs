@@ -259,6 +259,15 @@ impl AnyApp {
         self.factory = ServiceFactory::fallible(create);
     }
 
+    /// Adapts `config` for a copy of this service that runs without a node.
+    pub(crate) fn offline_config(&self, config: &ClusterConfig) -> ClusterConfig {
+        let mut config = config.clone();
+        (self.configure)(&mut config);
+        // A service that asks for the keys must not create them.
+        config.insecure |= !matches!(config.key_source().peek(), Ok(Some(_)));
+        config
+    }
+
     /// Returns the first of `apps` that can load `state`, the stored state of `node`. Also returns
     /// the description of that app's service: its name, version and type schemas. If an app has the
     /// same name as the service in `state`, only that app is tried.
@@ -275,10 +284,7 @@ impl AnyApp {
         let named = state.in_force().and_then(|stored| apps.iter().copied().find(|app| app.name == stored.name()));
         let mut first_error = None;
         for app in named.map_or(apps, |app| vec![app]) {
-            let mut config = config.clone();
-            (app.configure)(&mut config);
-            // A service that asks for the keys must not create them.
-            config.insecure |= !matches!(config.key_source().peek(), Ok(Some(_)));
+            let config = app.offline_config(config);
             match TrialService::new(&app.factory, &config)
                 .and_then(|service| state.try_with(&config, node, &app.name, service))
             {

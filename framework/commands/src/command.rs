@@ -71,6 +71,15 @@ impl ClientArgs {
         Ok(ClientOptions { timeout: self.timeout, ..self.cluster.load_within(self.timeout)?.client_options() })
     }
 
+    /// Reads the configuration for work that needs no cluster. Without `--config` and without a
+    /// cluster of `up`, returns the default.
+    pub(crate) fn config_or_default(&self) -> Result<ClusterConfig, Failure> {
+        match find_config(self.cluster.config.as_deref()) {
+            Ok(path) => load_config(&path),
+            Err(_) => Ok(ClusterConfig::default()),
+        }
+    }
+
     /// Connects to the cluster.
     ///
     /// # Errors

@@ -16,6 +16,7 @@
 //! each. All other modules are parts that the commands share.
 
 // The commands.
+mod backups;
 mod basic;
 mod command_line;
 

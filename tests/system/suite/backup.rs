@@ -3,7 +3,8 @@
 use std::path::Path;
 
 use hovercraft_config::Durability;
-use system_tests::{Scratch, Up, run, unicast_config};
+use serde_json::json;
+use system_tests::{Scratch, Up, book, run, run_book, run_in, unicast_config};
 
 /// Writes the configuration of a durable cluster with this number of nodes, on other ports and with
 /// another data directory.
@@ -95,4 +96,68 @@ fn a_damaged_backup_is_refused() {
     let refused = run(["cluster", "restore", &backup, "--config", &toml]);
     assert!(refused.bad(1).contains("--key"), "{refused:?}");
     run(["cluster", "restore", &backup, "--config", &toml, "--key", &key]).good();
+}
+
+#[test]
+fn a_backup_with_tables_answers_reads_without_a_cluster() {
+    let scratch = Scratch::new();
+    let directory = scratch.path("backup");
+    let key = scratch.path("old.key");
+    let up = Up::start(&["--fan-out", "unicast"]);
+    let back_up = |value: &str| {
+        up.kv(&["set", "greeting", value]).good();
+        up.cluster(&["backup", &directory, "--json"]).json()["file"].as_str().unwrap().to_owned()
+    };
+    let monday = back_up("hello");
+    let tuesday = back_up("goodbye");
+    std::fs::copy(up.directory.join("run/key"), &key).unwrap();
+    drop(up);
+
+    let temporary = Scratch::new();
+    let temporary = temporary.path("");
+    let call = |backup: &str, options: &[&str], request: &str| {
+        run_in(Path::new(&temporary), [&["call", "--backup", backup, request], options].concat())
+    };
+    let get = r#"{"Get": {"key": "greeting"}}"#;
+    assert_eq!(call(&monday, &["--key", &key], get).json(), json!({ "Value": "hello" }));
+    assert_eq!(call(&directory, &["--key", &key], get).json(), json!({ "Value": "goodbye" }));
+    call(&monday, &["--trust"], get).good();
+
+    assert!(call(&monday, &[], get).bad(1).contains("--key"));
+    let insecure = scratch.path("insecure.toml");
+    std::fs::write(&insecure, "insecure = true").unwrap();
+    assert!(call(&monday, &["--config", &insecure], get).bad(1).contains("--trust"));
+    assert!(call(&scratch.path("nothing"), &["--trust"], get).bad(2).contains("there is no backup"));
+    let set = r#"{"Set": {"key": "greeting", "value": "hi"}}"#;
+    assert!(call(&monday, &["--trust"], set).bad(2).contains("can only be read"));
+
+    let mut damaged = std::fs::read(&tuesday).unwrap();
+    let value_at = damaged.windows(7).position(|word| word == b"goodbye").unwrap();
+    damaged[value_at] ^= 1;
+    std::fs::write(&tuesday, damaged).unwrap();
+    assert!(call(&tuesday, &["--key", &key], get).bad(1).contains("is not signed with this key"));
+    assert!(call(&tuesday, &["--trust"], get).bad(1).contains(&tuesday));
+
+    assert_eq!(std::fs::read_dir(&temporary).unwrap().count(), 0, "a copy of the tables was left behind");
+}
+
+#[test]
+fn a_backup_of_a_typed_service_is_read_only_by_its_own_binary() {
+    let scratch = Scratch::new();
+    let temporary = scratch.path("");
+    let backup = scratch.path("backup");
+    let up = Up::start(&["--fan-out", "unicast", "--exec", book().to_str().unwrap()]);
+    let config = up.config_path().to_string_lossy().into_owned();
+    let call = |arguments: &[&str]| {
+        run_book(Path::new(&temporary), [&["call", "--timeout=30", "--config", &config], arguments].concat())
+    };
+
+    call(&[r#"{"Add": {"item": "bolt", "count": 3}}"#]).good();
+    up.cluster(&["backup", &backup]).good();
+    call(&[r#"{"Take": {"item": "bolt", "count": 2}}"#]).good();
+    assert_eq!(call(&["--backup", &backup, "Show"]).json(), json!({ "Stock": { "bolt": 3 } }));
+    assert_eq!(call(&["Show"]).json(), json!({ "Stock": { "bolt": 1 } }));
+
+    let foreign = run(["call", "--backup", &backup, "--config", &config, r#"{"Get": {"key": "bolt"}}"#]);
+    assert!(foreign.bad(1).contains("book"), "{foreign:?}");
 }

@@ -207,7 +207,7 @@ fn open_newest(snapshot_store: &mut FileSnapshotStore) -> Result<Option<Opened>,
 
 /// Runs `work` on a new thread with the large stack that code of the service needs, and waits for
 /// the result.
-fn on_service_stack<T: Send>(work: impl FnOnce() -> T + Send) -> std::io::Result<T> {
+pub(super) fn on_service_stack<T: Send>(work: impl FnOnce() -> T + Send) -> std::io::Result<T> {
     thread::scope(|scope| {
         let thread = service_thread("trial".to_owned()).spawn_scoped(scope, work)?;
         Ok(thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))

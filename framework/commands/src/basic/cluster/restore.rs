@@ -2,12 +2,11 @@
 
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::time::Duration;
 
 use hovercraft_config::keys::KeySource;
 use hovercraft_config::{ClusterConfig, Durability};
 use hovercraft_control::node::{self, RestoreNodeError, StoredState};
-use hovercraft_core::{NodeId, UnixTime};
+use hovercraft_core::NodeId;
 use hovercraft_runtime::storage::backups::{self, Backup};
 use hovercraft_runtime::storage::files;
 use hovercraft_runtime::storage::snapshot_store::FileSnapshotStore;
@@ -15,6 +14,7 @@ use serde_json::json;
 
 use super::contact::parse_node;
 use crate::any_app::AnyApp;
+use crate::backups::{describe, utc, verify};
 use crate::catalog::{Catalog, catalog};
 use crate::output::{Failure, say};
 
@@ -76,14 +76,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     }
     let source = args.key.clone().map_or_else(|| config.key_source(), KeySource::File);
     if !args.trust {
-        match (source.peek().map_err(Failure::new)?, source.path()) {
-            (Some(keys), _) => keys.verify_backup(&args.backup).map_err(Failure::new)?,
-            (None, Some(path)) => {
-                return Err(Failure::new(format!("there is no key file {} to check the backup with", path.display()))
-                    .todo("Name the key file of the cluster that was backed up with --key, or pass --trust."));
-            }
-            (None, None) => {}
-        }
+        verify(&source, &args.backup)?;
     }
     let all = Backup::list(&files(), &args.backup).map_err(Failure::new)?;
     let backup = choose(&all, args.latest)?;
@@ -161,24 +154,4 @@ fn load(
         Failure::new(format!("this program cannot load the backup, so nothing was restored: {error}"))
             .todo("Use the program that has written the backup. If the file is damaged, name another.")
     })
-}
-
-fn describe(backup: &Backup) -> String {
-    let label = backup.label.as_ref();
-    let label = label.map(|label| format!(", service {}, written {}", label.service, utc(label.written_us)));
-    let (path, cluster, index) = (backup.path.display(), backup.cluster, backup.info.index);
-    format!("{path} (cluster {cluster}, log entry {index}{})", label.unwrap_or_default())
-}
-
-/// Formats a time in microseconds since 1970 as an RFC 3339 timestamp in UTC.
-fn utc(micros: u64) -> String {
-    (UnixTime::EPOCH + Duration::from_secs(micros / 1_000_000)).to_string()
-}
-
-#[cfg(test)]
-mod tests {
-    #[test]
-    fn times_are_written_in_utc() {
-        assert_eq!(super::utc(1_709_210_096_999_999), "2024-02-29T12:34:56Z");
-    }
 }
