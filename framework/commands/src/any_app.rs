@@ -6,7 +6,7 @@ use bytes::Bytes;
 use history::subject::Subject;
 use hovercraft_config::ClientOptions;
 use hovercraft_config::ClusterConfig;
-use hovercraft_control::node::{ServiceFactory, StoredState, TrialService};
+use hovercraft_control::node::{Offline, ServiceFactory, StoredState, TrialService};
 use hovercraft_core::service::schema::Schema;
 use hovercraft_core::service::{ClientHello, Descriptor, Message};
 use hovercraft_core::{Class, NodeId, StateMachine};
@@ -266,6 +266,16 @@ impl AnyApp {
         // A service that asks for the keys must not create them.
         config.insecure |= !matches!(config.key_source().peek(), Ok(Some(_)));
         config
+    }
+
+    /// Prepares to run this service on backups.
+    pub(crate) fn offline(&self, config: &ClusterConfig) -> Offline {
+        Offline::new(self.offline_config(config), &self.name, &self.factory)
+    }
+
+    /// Returns a request as text, if the service has such a form.
+    pub(crate) fn show_request(&self, request: &[u8]) -> Option<String> {
+        (self.show_request)(request)
     }
 
     /// Returns the first of `apps` that can load `state`, the stored state of `node`. Also returns

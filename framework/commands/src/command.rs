@@ -71,13 +71,9 @@ impl ClientArgs {
         Ok(ClientOptions { timeout: self.timeout, ..self.cluster.load_within(self.timeout)?.client_options() })
     }
 
-    /// Reads the configuration for work that needs no cluster. Without `--config` and without a
-    /// cluster of `up`, returns the default.
+    /// See [`config_or_default`].
     pub(crate) fn config_or_default(&self) -> Result<ClusterConfig, Failure> {
-        match find_config(self.cluster.config.as_deref()) {
-            Ok(path) => load_config(&path),
-            Err(_) => Ok(ClusterConfig::default()),
-        }
+        config_or_default(self.cluster.config.as_deref())
     }
 
     /// Connects to the cluster.
@@ -189,6 +185,15 @@ pub(crate) fn within<T>(
     // Whole tenths of a second keep the time limit that messages name the same as the user's.
     let spent = Duration::from_millis(clock.now().since(Instant::ZERO).as_millis() as u64 / 100 * 100);
     Ok((result, timeout.saturating_sub(spent).max(Duration::from_millis(1))))
+}
+
+/// Reads the configuration for work that needs no cluster. Without a `path` and without a cluster of
+/// `up`, returns the default.
+pub(crate) fn config_or_default(path: Option<&Path>) -> Result<ClusterConfig, Failure> {
+    match find_config(path) {
+        Ok(path) => load_config(&path),
+        Err(_) => Ok(ClusterConfig::default()),
+    }
 }
 
 /// Reads the configuration of a command that acts as a client, and warns if its key expires soon.

@@ -46,6 +46,7 @@ pub mod processes;
 
 // Testing a service.
 pub mod checked;
+mod progress;
 mod replica;
 pub mod versions;
 

@@ -1,6 +1,8 @@
 //! Signals to a node or a network role.
 
 use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
@@ -21,6 +23,14 @@ impl StopSignals {
     /// Takes the signals that have arrived so far. Returns whether one asks the process to stop.
     pub fn take_pending(&mut self) -> bool {
         self.0.pending().any(|signal| signal != SIGHUP)
+    }
+
+    /// Returns a flag that is set when a signal asks the process to stop.
+    pub(crate) fn into_flag(self) -> Result<Arc<AtomicBool>, Failure> {
+        let flag = Arc::new(AtomicBool::new(false));
+        let shared = Arc::clone(&flag);
+        self.forward(move || shared.store(true, Ordering::Relaxed))?;
+        Ok(flag)
     }
 
     /// Calls `stop` for each signal that asks the process to stop.

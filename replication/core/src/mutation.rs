@@ -74,6 +74,8 @@ mutations! {
         "A node obeys a late command, although its cluster has changed since the command was sent";
     BackupOfAnySnapshot "backup-of-any-snapshot" "§7.10"
         "A backup copies the newest snapshot of the leader, however old it is";
+    ArchiveOfUnexecuted "archive-of-unexecuted" "§7.21"
+        "A node gives an archiver entries that it has not executed, and that may be replaced or skipped";
     EarlierIncarnationAnswered "earlier-incarnation-answered" "§7.5"
         "A node that has rejoined answers the requests that were assigned to its earlier incarnation";
     StaleStoreAccepted "stale-store-accepted" "§7.5"

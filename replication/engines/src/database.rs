@@ -8,14 +8,14 @@ use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::thread;
 use std::time::Duration;
 
 use hovercraft_config::trusted;
 use hovercraft_core::file_system::Database;
 use hovercraft_core::storage::{StorageError, io_error, io_error_in};
-use hovercraft_platform::entropy;
+use hovercraft_platform::file::TemporaryDirectory;
 use sled::{Config, Db};
 
 /// Name of sled's log file.
@@ -33,7 +33,7 @@ pub(super) struct Sled {
     log: File,
     /// The temporary files, if this is a copy of a database. It is the last field, so they are
     /// removed after sled has closed them.
-    _scratch: Option<ScratchCopy>,
+    _scratch: Option<TemporaryDirectory>,
 }
 
 impl Sled {
@@ -48,8 +48,8 @@ impl Sled {
 
     /// Opens a temporary copy of the database in `path`.
     pub(super) fn copy(path: &Path) -> Result<Self, StorageError> {
-        let scratch = ScratchCopy::default();
-        let copy = Self::open(scratch.fill(path)?)?;
+        let scratch = copy_to_scratch(path)?;
+        let copy = Self::open(scratch.path())?;
         Ok(Self { _scratch: Some(scratch), ..copy })
     }
 }
@@ -75,34 +75,21 @@ impl Database for Sled {
     }
 }
 
-/// A temporary copy of a database, because sled writes to every database that it opens. Dropping
-/// it removes the copy.
-#[derive(Debug)]
-struct ScratchCopy(PathBuf);
-
-impl Default for ScratchCopy {
-    fn default() -> Self {
-        Self(std::env::temp_dir().join(format!("hovercraft-registers-{:016x}", entropy::draw())))
-    }
-}
-
-impl ScratchCopy {
-    /// Copies the database at `path` into this scratch directory, and returns the path of the copy.
-    fn fill(&self, path: &Path) -> Result<&Path, StorageError> {
-        let failed = |error| io_error_in(format_args!("cannot copy {} to {}", path.display(), self.0.display()), error);
-        copy_directory(path, &self.0).map(|()| &*self.0).map_err(failed)
-    }
-}
-
-impl Drop for ScratchCopy {
-    fn drop(&mut self) {
-        _ = fs::remove_dir_all(&self.0);
-    }
+/// Copies the database at `path`, because sled writes to every database that it opens.
+fn copy_to_scratch(path: &Path) -> Result<TemporaryDirectory, StorageError> {
+    let copy = || {
+        let scratch = TemporaryDirectory::create("hovercraft-registers-")?;
+        copy_directory(path, scratch.path())?;
+        Ok(scratch)
+    };
+    let temporary = std::env::temp_dir();
+    copy()
+        .map_err(|error| io_error_in(format_args!("cannot copy {} to {}", path.display(), temporary.display()), error))
 }
 
 fn copy_directory(from: &Path, to: &Path) -> io::Result<()> {
     trusted::check(to)?;
-    DirBuilder::new().mode(0o700).create(to)?;
+    DirBuilder::new().recursive(true).mode(0o700).create(to)?;
     for entry in fs::read_dir(from)? {
         let entry = entry?;
         let copy = to.join(entry.file_name());
@@ -175,10 +162,10 @@ mod tests {
 
     #[test]
     fn an_opening_that_has_failed_on_a_full_disk_is_no_damage() {
-        let (scratch, first) =
-            (ScratchCopy::default(), std::env::temp_dir().join(format!("sled-{}", std::process::id())));
+        let first = std::env::temp_dir().join(format!("sled-{}", std::process::id()));
         Sled::open(&first).unwrap().put(&[("key", vec![7])]).unwrap();
-        let path = scratch.fill(&first).unwrap();
+        let scratch = copy_to_scratch(&first).unwrap();
+        let path = scratch.path();
         fs::remove_dir_all(&first).unwrap();
         fs::write(path.join("snap.7FFFFFFFFFFFFFFF.generating"), []).unwrap();
         assert_eq!(Sled::open(path).unwrap().get("key").unwrap(), Some(vec![7]));

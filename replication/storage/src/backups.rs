@@ -13,7 +13,7 @@ use hovercraft_core::snapshot::{SnapshotInfo, SnapshotStore as _};
 use hovercraft_core::storage::{StorageError, io_error};
 use serde::{Deserialize, Serialize};
 
-use crate::directory::parent;
+use crate::directory::{parent, remove_file};
 use crate::snapshot_store::FileSnapshotStore;
 
 /// Maximum length in bytes of a label, the file that describes a backup.
@@ -67,6 +67,27 @@ impl Backup {
         Ok(all)
     }
 
+    /// Reads the backup in the snapshot file `path`.
+    ///
+    /// # Errors
+    /// As for [`list`](Self::list), and if the file is missing.
+    pub fn open(files: &Files, path: &Path) -> Result<Self, StorageError> {
+        Self::list(files, path)?.pop().ok_or_else(|| StorageError::Damaged(format!("{} is missing", path.display())))
+    }
+
+    /// Deletes the snapshot, and then its label and signatures.
+    ///
+    /// # Errors
+    /// If a file cannot be deleted.
+    pub fn remove(&self, files: &Files) -> Result<(), StorageError> {
+        remove_file(files, &self.path)?;
+        // After a crash, a snapshot without its signature would look forged.
+        files.sync_directory(parent(&self.path))?;
+
+        let label = label_path(&self.path);
+        [signature_path(&self.path), signature_path(&label), label].iter().try_for_each(|path| remove_file(files, path))
+    }
+
     /// Writes the label file that describes a new backup of `service`. `written_us` is the time of
     /// the backup, in microseconds since 1970.
     ///
@@ -102,6 +123,13 @@ impl Backup {
 /// Returns the path of the label file that describes the backup in `snapshot`.
 pub fn label_path(snapshot: &Path) -> PathBuf {
     snapshot.with_extension("label")
+}
+
+/// Returns the path of the file with the signature of a snapshot or a label.
+pub fn signature_path(signed: &Path) -> PathBuf {
+    let mut name = signed.as_os_str().to_owned();
+    name.push(".signature");
+    name.into()
 }
 
 fn read_label(files: &Files, snapshot: &Path) -> Result<Option<Label>, StorageError> {

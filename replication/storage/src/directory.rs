@@ -45,8 +45,8 @@ pub(crate) fn remove_segment(files: &Files, path: &Path, number: u64) -> Result<
     remove_file(files, &segment_path(path, number))
 }
 
-/// Removes a file, unless it is missing already.
-pub(crate) fn remove_file(files: &Files, path: &Path) -> Result<(), StorageError> {
+/// Removes a file, or a directory with its files, unless it is missing already.
+pub fn remove_file(files: &Files, path: &Path) -> Result<(), StorageError> {
     let removed = files.remove(path);
     removed.or_else(|error| if error.kind() == io::ErrorKind::NotFound { Ok(()) } else { Err(io_error(error)) })
 }

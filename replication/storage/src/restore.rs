@@ -1,6 +1,6 @@
 //! Creation of a node's files from a snapshot.
 
-use std::io::{self, Read as _, Write};
+use std::io::{self, Write};
 use std::path::Path;
 
 use hovercraft_core::backup::{RestoreRefusal, Restored};
@@ -10,7 +10,7 @@ use hovercraft_core::membership::Membership;
 use hovercraft_core::service::SnapshotView;
 use hovercraft_core::snapshot::{Opened, SnapshotInfo, SnapshotStore, SnapshotWanted};
 use hovercraft_core::storage::{HardState, Identity, Persist, StorageError};
-use hovercraft_core::table::{EngineFiles, Store, has_tables};
+use hovercraft_core::table::{EngineFiles, Store, peek_tables};
 
 use crate::directory::SNAPSHOTS;
 use crate::snapshot_store::FileSnapshotStore;
@@ -70,13 +70,11 @@ fn write_files(
     path: &Path,
     (group, member, membership): (GroupId, MemberId, &Membership),
     term: Term,
-    snapshot: Opened,
+    mut snapshot: Opened,
     (config, tables): (&StoreConfig, &TablesIn<'_>),
 ) -> Result<SnapshotInfo, StorageError> {
-    let (Opened { info, meta, mut state }, mut start) = (snapshot, Vec::new());
-    let unreadable = |error| StorageError::Damaged(format!("the backup cannot be read: {error}"));
-    state.by_ref().take(size_of::<u16>() as u64).read_to_end(&mut start).map_err(unreadable)?;
-    let (has_tables, mut state) = (has_tables(&start), io::Cursor::new(start).chain(state));
+    let has_tables = peek_tables(&mut snapshot)?;
+    let Opened { info, meta, mut state } = snapshot;
     let first = Persist {
         number: 1,
         hard_state: Some(HardState { term, vote: None }),
@@ -94,7 +92,7 @@ fn write_files(
         let wanted = SnapshotWanted { index: info.index, term: info.term, meta };
         Store::open(tables(&path.join(SNAPSHOTS)), boot_id)?.restore(&wanted, &mut state)?
     } else {
-        snapshot_store.put(info.index, info.term, &meta, Box::new(CopiedState(Box::new(state))))?
+        snapshot_store.put(info.index, info.term, &meta, Box::new(CopiedState(state)))?
     };
     DiskStorage::create_with(path, identity, Some(&first), config)?;
     Ok(restored)
@@ -111,6 +109,8 @@ impl SnapshotView for CopiedState {
 
 #[cfg(test)]
 mod tests {
+    use std::io::Read as _;
+
     use hovercraft_core::id::Incarnation;
     use hovercraft_core::membership::Addresses;
     use hovercraft_core::snapshot::{CHUNK_LEN, MemorySnapshotStore};

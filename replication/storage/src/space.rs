@@ -99,7 +99,20 @@ pub(crate) fn restore_ballast(files: &Files, path: &Path) {
 /// # Errors
 /// [`StorageError::Full`], with the missing bytes.
 pub fn check_growth(files: &Files, directory: &Path, bytes: u64) -> Result<(), StorageError> {
-    match files.space(directory).map_or(0, |space| space.missing_for(bytes)) {
+    require(directory, files.space(directory).map_or(0, |space| space.missing_for(bytes)))
+}
+
+/// Checks that a backup can grow by `bytes` and leave the disk's reserve free, because a node may
+/// share that disk.
+///
+/// # Errors
+/// [`StorageError::Full`] if it cannot.
+pub fn check_reserve(files: &Files, directory: &Path, bytes: u64) -> Result<(), StorageError> {
+    require(directory, files.space(directory).map_or(0, |space| space.missing_above_reserve(bytes)))
+}
+
+fn require(directory: &Path, missing: u64) -> Result<(), StorageError> {
+    match missing {
         0 => Ok(()),
         missing => {
             Err(StorageError::Full(format!("{} needs at least {missing} more free bytes", directory.display()).into()))

@@ -5,16 +5,44 @@
 //! of the C library.
 
 use std::ffi::CString;
-use std::fs::{self, File};
+use std::fs::{self, DirBuilder, File};
 use std::io;
 use std::ops::Range;
 use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
-use std::path::Path;
+use std::os::unix::fs::DirBuilderExt;
+use std::path::{Path, PathBuf};
 
-use crate::check;
+use crate::{check, entropy};
 
 pub use crate::access::Access;
+
+/// A new directory in `TMPDIR` that only this user can access. Dropping the value removes it.
+#[derive(Debug)]
+pub struct TemporaryDirectory(PathBuf);
+
+impl TemporaryDirectory {
+    /// Creates a directory whose name is `prefix` and a random number.
+    ///
+    /// # Errors
+    /// `TMPDIR` is missing, or cannot be written.
+    pub fn create(prefix: &str) -> io::Result<Self> {
+        let path = std::env::temp_dir().join(format!("{prefix}{:016x}", entropy::draw()));
+        DirBuilder::new().mode(0o700).create(&path)?;
+        Ok(Self(path))
+    }
+
+    /// The path of the directory.
+    pub fn path(&self) -> &Path {
+        &self.0
+    }
+}
+
+impl Drop for TemporaryDirectory {
+    fn drop(&mut self) {
+        _ = fs::remove_dir_all(&self.0);
+    }
+}
 
 /// Returns the available and the total bytes of the file system that contains `path`.
 ///

@@ -35,6 +35,12 @@ pub enum OperatorError {
         /// The address asked.
         address: Address,
     },
+    /// The node that was asked as the leader has another role now.
+    #[error("the node at {address} is no longer the leader")]
+    NotLeader {
+        /// The address asked.
+        address: Address,
+    },
     /// The group has no leader, so nothing can be changed.
     #[error(
         "the group (membership epoch {epoch}) has no leader; a majority of its voters must be running, see \

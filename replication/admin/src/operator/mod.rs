@@ -32,6 +32,7 @@
 //! Every command ends soon after its time limit. A command that is dropped earlier leaves requests
 //! in the endpoint, which repeats them until it gives up.
 
+mod entries;
 mod error;
 mod overview;
 mod pace;
@@ -58,6 +59,7 @@ use prost::Message as _;
 use r2p2::client::{Completion, Outcome, SubmitError, Ticket};
 use r2p2::{Address, Instant};
 
+pub use entries::Batch;
 pub use error::{BackupError, InitError, OperatorError, TransferError};
 pub use overview::{Overview, StopVerdict};
 pub use transport::Transport;
@@ -876,7 +878,8 @@ impl Operator<dyn Transport + '_> {
         self.transport.completions(timeout).await.map_err(OperatorError::Socket)
     }
 
-    fn now(&self) -> Instant {
+    /// Returns the time on the transport's clock.
+    pub fn now(&self) -> Instant {
         self.transport.now()
     }
 
@@ -974,7 +977,10 @@ impl Operator<dyn Transport + '_> {
     }
 
     /// Waits for `duration` without sending a new request.
-    pub(crate) async fn sleep(&mut self, duration: Duration) -> Result<(), OperatorError> {
+    ///
+    /// # Errors
+    /// If the socket can no longer be used.
+    pub async fn sleep(&mut self, duration: Duration) -> Result<(), OperatorError> {
         let end = self.now() + duration;
         while self.now() < end {
             self.wait(end.since(self.now())).await?;

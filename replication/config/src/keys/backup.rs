@@ -7,15 +7,12 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
 use hovercraft_core::snapshot::SnapshotInfo;
-use hovercraft_storage::backups::label_path;
+use hovercraft_storage::backups::{label_path, signature_path};
 use hovercraft_storage::snapshot_store::{SNAPSHOT_SUFFIX, file_name};
 use r2p2_seal::{Secret, is_equal};
 
 use super::file::to_hex;
 use crate::trusted;
-
-/// Suffix that is appended to the name of a signed file to name its signature file.
-const SUFFIX: &str = ".signature";
 
 /// Reason why signing a backup, or verifying its signature, has failed.
 #[derive(Debug, thiserror::Error)]
@@ -83,12 +80,6 @@ fn check_directory(directory: &Path) -> Result<(), BackupSignatureError> {
 fn with_label(snapshot: PathBuf) -> impl Iterator<Item = PathBuf> {
     let label = Some(label_path(&snapshot)).filter(|label| label.exists());
     [snapshot].into_iter().chain(label)
-}
-
-fn signature_path(path: &Path) -> PathBuf {
-    let mut name = path.as_os_str().to_owned();
-    name.push(SUFFIX);
-    name.into()
 }
 
 fn snapshots(directory: &Path) -> Result<Vec<PathBuf>, BackupSignatureError> {

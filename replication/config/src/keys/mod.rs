@@ -269,6 +269,21 @@ impl Keys {
         backup::verify(&self.backups().collect::<Vec<_>>(), path)
     }
 
+    /// Returns the signatures of an archive's segment with these `contents`, one for each accepted key
+    /// epoch. The first is in use. There are none unless this is the key file of the cluster.
+    pub fn segment_signatures(&self, contents: &[u8]) -> impl Iterator<Item = [u8; Secret::LEN]> {
+        self.members().iter().map(|(_, secret)| {
+            let mut tagger = secret.derive("archives").tagger();
+            tagger.add(contents);
+            tagger.finish()
+        })
+    }
+
+    /// Whether `signature` is one of the [signatures](Self::segment_signatures) of `contents`.
+    pub fn verify_segment(&self, contents: &[u8], signature: &[u8]) -> bool {
+        self.segment_signatures(contents).any(|expected| r2p2_seal::is_equal(&expected, signature))
+    }
+
     /// Secrets that authenticate backups, one for each accepted key epoch. The first is in use.
     fn backups(&self) -> impl Iterator<Item = Secret> {
         self.members().iter().map(|(_, secret)| secret.derive("backups"))

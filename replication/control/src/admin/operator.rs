@@ -10,6 +10,7 @@ use hovercraft_admin::operator::{
     self, Accepted, BackupError, ConfiguredNode, Copied, InitError, OperatorError, TransferError,
 };
 use hovercraft_admin::operator::{Overview, StopVerdict};
+use hovercraft_archive::{ArchiveError, Archiver, ArchiverError};
 use hovercraft_core::admin::{AdminCommand, MembersReport};
 use hovercraft_core::config::Mode;
 use hovercraft_core::id::NodeId;
@@ -326,6 +327,27 @@ impl Operator {
         mut progress: impl FnMut(u64, u64),
     ) -> Result<Copied, BackupError> {
         finish(self.core.backup(from, snapshot_store, timeout, &mut progress))
+    }
+
+    /// Returns the time on this operator's clock.
+    pub fn now(&self) -> r2p2::Instant {
+        self.core.now()
+    }
+
+    /// Lets `archiver` take one step with this operator.
+    ///
+    /// # Errors
+    /// See [`Archiver::step`].
+    pub fn step_archiver(&mut self, archiver: &mut Archiver) -> Result<(), ArchiverError> {
+        finish(archiver.step(&mut self.core))
+    }
+
+    /// Lets `archiver` fetch and write the last entries.
+    ///
+    /// # Errors
+    /// See [`Archiver::finish`].
+    pub fn finish_archiver(&mut self, archiver: &mut Archiver) -> Result<(), ArchiveError> {
+        finish(archiver.finish(&mut self.core))
     }
 }
 

@@ -31,7 +31,7 @@ mod supervisor;
 pub use error::{NodeError, NodeErrorKind};
 pub use factory::ServiceFactory;
 pub use init::{InitError, InitErrorKind, init};
-pub use offline::{ReadBackupError, read_backup};
+pub use offline::{Offline, OfflineError};
 pub use rehearsal::rehearse;
 pub use restarts::OnFailure;
 pub use restore::{RestoreNodeError, check_restore, restore};

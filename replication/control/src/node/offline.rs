@@ -1,51 +1,41 @@
-//! Reads a backup without a cluster: [`read_backup`].
+//! Runs a service on a backup, without a cluster: [`Offline`].
 
-use std::fs::{self, DirBuilder};
-use std::io::{self, Read};
-use std::os::unix::fs::DirBuilderExt;
-use std::path::PathBuf;
+use std::io;
+use std::path::Path;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use hovercraft_archive::{ArchiveError, Replay};
 use hovercraft_config::ClusterConfig;
-use hovercraft_core::applier::{Applier, LocalAnswer, LocalQuery, LocalReadId, RestoreError, Work};
+use hovercraft_core::applier::{Applier, LocalAnswer, LocalQuery, LocalReadId, Work};
 use hovercraft_core::client::CallError;
 use hovercraft_core::id::NodeId;
 use hovercraft_core::node::service_of_snapshot;
-use hovercraft_core::service::{Class, Fit, Incompatibility, Machine};
-use hovercraft_core::snapshot::{Opened, SnapshotWanted};
+use hovercraft_core::service::{Fit, Machine, is_read};
+use hovercraft_core::snapshot::Opened;
 use hovercraft_core::storage::{StorageError, io_error_at};
-use hovercraft_core::table::{Store, has_tables};
-use hovercraft_platform::entropy;
+use hovercraft_core::table::peek_tables;
+use hovercraft_platform::file::TemporaryDirectory;
 use hovercraft_runtime::storage::{Tables, engines};
 
 use super::factory::ServiceFactory;
 use super::stored_state::on_service_stack;
 
-/// The reason why a request to a backup has no reply.
+/// The reason why a service cannot run on a backup.
 #[derive(Debug, thiserror::Error)]
-pub enum ReadBackupError {
+pub enum OfflineError {
     /// The service cannot be created, or cannot acquire its resources.
     #[error("{0}")]
     Service(String),
-    /// The backup's metadata has an unknown format.
-    #[error("another release of HovercRaft wrote the backup; read it with that release")]
-    Format,
-    /// This build cannot execute the version of the service that the backup has.
-    #[error("{0}")]
-    Incompatible(Incompatibility),
+    /// The backup cannot be loaded.
+    #[error(transparent)]
+    Load(#[from] ArchiveError),
     /// The backup is from before a migration that has changed requests or replies.
     #[error("the backup's version of the service has other requests or replies: {0}; use a build of that version")]
     OtherMessages(String),
-    /// The service classifies the request as a write.
+    /// The service does not classify the request as a read.
     #[error("the request is a write, and a backup can only be read")]
     NotARead,
-    /// The backup is damaged, or its tables cannot be unpacked.
-    #[error("{}", .0.detail())]
-    Storage(#[from] StorageError),
-    /// The service cannot load the state.
-    #[error(transparent)]
-    Restore(#[from] RestoreError),
     /// The service has refused the request, or has panicked.
     #[error(transparent)]
     Call(#[from] CallError),
@@ -54,72 +44,108 @@ pub enum ReadBackupError {
     Thread(#[source] io::Error),
 }
 
-/// Loads `backup` into a new copy of the service `name`, and returns its reply to the read `request`.
+impl From<StorageError> for OfflineError {
+    fn from(error: StorageError) -> Self {
+        Self::Load(error.into())
+    }
+}
+
+/// Loads backups into new copies of a service.
 ///
-/// The service sees the context of a local read at the backup's last entry. Tables are unpacked into
-/// the system's temporary directory, so they may be larger than memory. That needs the
-/// [storage engines](hovercraft_runtime::storage::Engines) to be installed.
-///
-/// # Errors
-/// See [`ReadBackupError`]. The request is checked before the state is loaded.
-pub fn read_backup(
-    config: &ClusterConfig,
-    name: &str,
-    factory: &ServiceFactory,
-    backup: Opened,
-    request: Bytes,
-) -> Result<Bytes, ReadBackupError> {
-    let read = || {
-        let service = factory.create(config).map_err(ReadBackupError::Service)?;
-        check_request(&*service, name, &backup, &request)?;
-
-        let directory = TemporaryDirectory::create()?;
-        let applier = load(Applier::new(service, config.applier_config(NodeId(1))), backup, &directory)?;
-        query(applier, request)
-    };
-    on_service_stack(read).map_err(ReadBackupError::Thread)?
+/// If the [storage engines](hovercraft_runtime::storage::Engines) are installed, tables are unpacked into
+/// the system's temporary directory, so they may be larger than memory.
+#[derive(Debug)]
+pub struct Offline {
+    config: ClusterConfig,
+    name: String,
+    factory: ServiceFactory,
 }
 
-fn check_request(service: &dyn Machine, name: &str, backup: &Opened, request: &[u8]) -> Result<(), ReadBackupError> {
-    let versions = service.versions(name).map_err(ReadBackupError::Service)?;
-    let active = service_of_snapshot(&backup.meta).ok_or(ReadBackupError::Format)?;
-    versions.check(&active).map_err(ReadBackupError::Incompatible)?;
-    if let Fit::Foreign(difference) = versions.own().client_hello().fit(&active) {
-        return Err(ReadBackupError::OtherMessages(difference));
+impl Offline {
+    /// Prepares to run the service `name`, which `factory` creates with `config`.
+    pub fn new(config: ClusterConfig, name: &str, factory: &ServiceFactory) -> Self {
+        Self { config, name: name.to_owned(), factory: factory.clone() }
     }
 
-    match service.classifier()(active.version(), request) {
-        Class::Read => Ok(()),
-        Class::Write => Err(ReadBackupError::NotARead),
+    /// Loads `backup`, read from the file `path`, and passes it to `work` on a thread with a node's stack.
+    ///
+    /// # Errors
+    /// The service cannot be created, or cannot load the backup.
+    pub fn replay<T: Send>(
+        &self,
+        path: &Path,
+        backup: Opened,
+        work: impl FnOnce(Replay) -> T + Send,
+    ) -> Result<T, OfflineError> {
+        let replay = || {
+            // Later entries may fill tables that the backup does not have yet.
+            let directory = directory_for_tables()?;
+            Ok(work(self.load(self.create()?, path, backup, directory.as_ref())?))
+        };
+        on_service_stack(replay).map_err(OfflineError::Thread)?
+    }
+
+    /// Loads `backup`, read from the file `path`, and returns the reply to the read `request`. The service
+    /// sees the context of a local read at the backup's last entry.
+    ///
+    /// # Errors
+    /// See [`OfflineError`]. The request is checked before the state is loaded.
+    pub fn read(&self, path: &Path, mut backup: Opened, request: Bytes) -> Result<Bytes, OfflineError> {
+        let read = || {
+            let service = self.create()?;
+            self.check_request(&*service, &backup, &request)?;
+
+            let directory = if peek_tables(&mut backup)? { directory_for_tables()? } else { None };
+            query(self.load(service, path, backup, directory.as_ref())?.into_applier(), request)
+        };
+        on_service_stack(read).map_err(OfflineError::Thread)?
+    }
+
+    fn create(&self) -> Result<Box<dyn Machine>, OfflineError> {
+        self.factory.create(&self.config).map_err(OfflineError::Service)
+    }
+
+    fn check_request(&self, service: &dyn Machine, backup: &Opened, request: &[u8]) -> Result<(), OfflineError> {
+        // Loading reports a backup of another release.
+        let Some(active) = service_of_snapshot(&backup.meta) else { return Ok(()) };
+        let versions = service.versions(&self.name).map_err(OfflineError::Service)?;
+        versions.check(&active).map_err(ArchiveError::Incompatible)?;
+        if let Fit::Foreign(difference) = versions.own().client_hello().fit(&active) {
+            return Err(OfflineError::OtherMessages(difference));
+        }
+
+        if is_read(service.classifier(), active.version(), request) { Ok(()) } else { Err(OfflineError::NotARead) }
+    }
+
+    fn load(
+        &self,
+        service: Box<dyn Machine>,
+        path: &Path,
+        backup: Opened,
+        directory: Option<&TemporaryDirectory>,
+    ) -> Result<Replay, OfflineError> {
+        let versions = service.versions(&self.name).map_err(OfflineError::Service)?;
+        let applier = Applier::new(service, self.config.applier_config(NodeId(1)));
+
+        let Some((engines, directory)) = engines().ok().zip(directory) else {
+            return Ok(Replay::load(applier, versions, path, backup, None)?);
+        };
+        let activity = Arc::default();
+        let tables = || Tables::files(engines, directory.path(), &activity, false);
+        Ok(Replay::load(applier, versions, path, backup, Some(&tables))?)
     }
 }
 
-/// Loads `backup` into a new `applier`. Its tables go into files in `directory`.
-fn load(mut applier: Applier, backup: Opened, directory: &TemporaryDirectory) -> Result<Applier, ReadBackupError> {
-    let Opened { info, meta, mut state } = backup;
-    let mut format = [0; size_of::<u16>()];
-    let unreadable = |error| StorageError::Damaged(format!("the backup cannot be read: {error}"));
-    state.read_exact(&mut format).map_err(unreadable)?;
-    let mut state = format.chain(state);
-
-    if !has_tables(&format) {
-        applier.restore(&mut state)?;
-        return Ok(applier);
+fn directory_for_tables() -> Result<Option<TemporaryDirectory>, StorageError> {
+    if engines().is_err() {
+        return Ok(None);
     }
-
-    let engines = engines().map_err(StorageError::from)?;
-    // No journal owns these tables, so any id will do.
-    let open_store = || Store::open(Tables::files(engines, &directory.0, &Arc::default(), false), 0);
-    let wanted = SnapshotWanted { index: info.index, term: info.term, meta };
-    let checkpoint = open_store()?.restore(&wanted, &mut state)?;
-
-    // A store finds restored tables when it is opened, as it does at the first start of a node.
-    let mut applier = applier.with_store(open_store()?);
-    applier.resume(&checkpoint)?;
-    Ok(applier)
+    TemporaryDirectory::create("hovercraft-backup-")
+        .map(Some)
+        .map_err(|error| io_error_at(&std::env::temp_dir(), error))
 }
 
-fn query(mut applier: Applier, request: Bytes) -> Result<Bytes, ReadBackupError> {
+fn query(mut applier: Applier, request: Bytes) -> Result<Bytes, OfflineError> {
     let work = Work::LocalRead { id: LocalReadId(0), query: LocalQuery::Request(request) };
     applier.handle(work, &mut |_, _| {}).expect("only a log entry can halt the service");
     // A failed read of a table looks like a panic of the service.
@@ -131,22 +157,5 @@ fn query(mut applier: Applier, request: Bytes) -> Result<Bytes, ReadBackupError>
     match reply.result.map_err(CallError::from)? {
         LocalAnswer::Reply(reply) => Ok(reply),
         LocalAnswer::Metrics(_) => unreachable!("a request is answered with a reply"),
-    }
-}
-
-/// A new directory that only this user can read. Dropping the value removes it.
-struct TemporaryDirectory(PathBuf);
-
-impl TemporaryDirectory {
-    fn create() -> Result<Self, StorageError> {
-        let path = std::env::temp_dir().join(format!("hovercraft-backup-{:016x}", entropy::draw()));
-        DirBuilder::new().mode(0o700).create(&path).map_err(|error| io_error_at(&path, error))?;
-        Ok(Self(path))
-    }
-}
-
-impl Drop for TemporaryDirectory {
-    fn drop(&mut self) {
-        _ = fs::remove_dir_all(&self.0);
     }
 }

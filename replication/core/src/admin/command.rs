@@ -6,7 +6,7 @@ use bytes::Bytes;
 use prost::Message as _;
 use r2p2::Address;
 
-use super::{Application, Precondition, RefusalReason};
+use super::{Application, Entries, Precondition, RefusalReason};
 use crate::id::{ClusterId, LogIndex, NodeId};
 use crate::mixing::mix;
 
@@ -100,6 +100,9 @@ pub enum AdminCommand {
     /// Allows upgrades again after `Hold`.
     #[prost(message, tag = "19")]
     Release(Release),
+    /// Reads executed log entries. The reply is an [`EntriesReport`](super::EntriesReport) or a refusal.
+    #[prost(message, tag = "20")]
+    Entries(Entries),
 }
 
 /// A chunk of a snapshot.
@@ -157,7 +160,7 @@ struct CommandMessage {
     version: u32,
     #[prost(message, required, tag = "2")]
     precondition: Precondition,
-    #[prost(oneof = "AdminCommand", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19")]
+    #[prost(oneof = "AdminCommand", tags = "3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18, 19, 20")]
     command: Option<AdminCommand>,
 }
 
@@ -219,10 +222,10 @@ impl AdminCommand {
     /// Returns whether the command only takes effect if its [`Precondition`] holds.
     ///
     /// `Init` and a process's own `Add` name boot ids instead, because their senders have no cluster
-    /// yet. `Chunk` changes nothing.
+    /// yet. `Chunk` and `Entries` change nothing.
     pub fn has_precondition(&self) -> bool {
         match self {
-            Self::Init(_) | Self::Chunk(_) => false,
+            Self::Init(_) | Self::Chunk(_) | Self::Entries(_) => false,
             Self::Add(application) => application.announced_node().is_some(),
             _ => true,
         }
@@ -337,6 +340,7 @@ mod tests {
             AdminCommand::AcceptTime(()),
             AdminCommand::AcceptState(2),
             AdminCommand::Hold(()),
+            AdminCommand::Entries(Entries { first: 4, last: Some(9), offset: 8192 }),
             AdminCommand::Release(Release { without: vec![3, 4] }),
         ];
         let queries = [Query::Status, Query::Members, Query::Service, Query::Snapshots].map(AdminMessage::Query);

@@ -12,9 +12,10 @@
 //! | service | the word `service` | [`ServiceReport`] |
 //! | snapshots | the word `snapshots` | [`SnapshotsReport`] |
 //! | chunk | protobuf, as below | [`ChunkReport`], or an [`AdminReply`] that refuses |
+//! | entries | protobuf, as below | [`EntriesReport`], or an [`AdminReply`] that refuses |
 //! | all others | protobuf: version, [`Precondition`], [`AdminCommand`] | [`AdminReply`] |
 //!
-//! Any node answers the first five commands. A change of the membership or of the settings is for
+//! Any node answers the first six commands. A change of the membership or of the settings is for
 //! the leader, and the refusal of another node names the leader. A command about one node, such as
 //! `snapshot` or `recover`, acts on the node that receives it. A node that waits
 //! for its identity answers only `status` and `init`.
@@ -26,6 +27,7 @@
 
 mod applicant;
 mod command;
+mod entries;
 mod members;
 mod precondition;
 mod reply;
@@ -37,6 +39,7 @@ pub use command::{
     AdminCommand, AdminMessage, COMMAND_LEN_MAX, Chunk, Founders, InvalidCommand, Operation, Query, Release, Setting,
     VERSION, cluster_of, node_id,
 };
+pub use entries::{ConfirmedHash, Entries, EntriesReport, LogStatus};
 pub use members::MembersReport;
 pub use precondition::Precondition;
 pub use reply::{AdminReply, LeaderHint, Refusal, RefusalReason};

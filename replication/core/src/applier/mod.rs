@@ -1116,6 +1116,11 @@ impl Applier {
         self.reply_writer.epoch()
     }
 
+    /// The service's reply to the operation that was last executed or refused on this thread.
+    pub fn last_reply(&self) -> &Reply {
+        self.reply_writer.reply()
+    }
+
     /// Counters of this applier since its start. They are not part of the replicated state.
     pub fn counters(&self) -> &ApplierCounters {
         &self.counters

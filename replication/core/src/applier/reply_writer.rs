@@ -216,6 +216,10 @@ impl ReplyWriter {
         counters.drops_sent += 1;
     }
 
+    pub(super) fn reply(&self) -> &Reply {
+        &self.reply
+    }
+
     /// Empties the buffer for the service's reply, and returns it.
     #[inline]
     pub(super) fn new_reply(&mut self) -> &mut Reply {

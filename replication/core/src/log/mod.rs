@@ -10,6 +10,7 @@
 //! [`Log`] is also the storage of the `raft` crate, which sees only the terms of the entries and
 //! not their contents.
 
+pub mod clock;
 mod config_history;
 pub mod entry;
 pub mod quota;
@@ -466,6 +467,11 @@ impl Log {
         self.read_cache.take_wish(|index| readable.contains(&index))
     }
 
+    /// Whether a read from the WAL is waiting for another one to complete.
+    pub(crate) fn has_wishes(&self) -> bool {
+        self.read_cache.has_wishes()
+    }
+
     /// Whether the queue of pending reads from the on-disk log is full. If so, [`Self::read`] may
     /// have returned `None` for an entry without scheduling a disk read for it.
     pub(crate) fn drops_wishes(&self) -> bool {
@@ -510,11 +516,10 @@ impl Log {
 
 impl LogRecord {
     /// Checks and decodes the stored record of the entry at `index`.
-    pub(crate) fn of_stored(
-        now: Instant,
-        index: LogIndex,
-        record: StoredRecord,
-    ) -> Result<Self, storage::StorageError> {
+    ///
+    /// # Errors
+    /// [`storage::StorageError::Damaged`] if no node can have written the record.
+    pub fn of_stored(now: Instant, index: LogIndex, record: StoredRecord) -> Result<Self, storage::StorageError> {
         let StoredRecord { term, entry, body } = record;
         let damaged = |what: &str| storage::StorageError::Damaged(format!("entry {index} {what}"));
         let entry = Entry::parse(&entry).ok_or_else(|| damaged("does not parse"))?;

@@ -81,6 +81,10 @@ impl ReadCache {
         self.wishes.borrow().len() >= WISHES_MAX
     }
 
+    pub(super) fn has_wishes(&self) -> bool {
+        !self.wishes.borrow().is_empty()
+    }
+
     /// Dequeues the index of the next log entry to read from disk, oldest request first. Discards
     /// the indices that have been cached in the meantime, and those for which `is_readable` returns
     /// false.

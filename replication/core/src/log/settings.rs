@@ -112,6 +112,16 @@ impl Skip {
     /// several operations.
     pub const FIRST: Self = Self(0b11);
 
+    /// Encodes the parts: bit 0 for the callbacks, and bit `n + 1` for the operation at position `n`.
+    pub const fn to_bits(self) -> u64 {
+        self.0
+    }
+
+    /// The inverse of [`to_bits`](Self::to_bits).
+    pub const fn from_bits(bits: u64) -> Self {
+        Self(bits)
+    }
+
     /// Returns an instruction to skip a single operation of a log entry that holds several.
     /// `position` is the index of that operation within the entry.
     pub const fn operation(position: u8) -> Self {

@@ -601,12 +601,17 @@ impl Node {
                 SnapshotsReport { snapshots: self.snapshots().collect() }.encode()
             }
             // Without its whole log, the node may not know that this operator's key is revoked.
-            Ok(AdminMessage::Command(AdminCommand::Chunk(_), _)) if self.repair().is_some() => {
+            Ok(AdminMessage::Command(AdminCommand::Chunk(_) | AdminCommand::Entries(_), _))
+                if self.repair().is_some() =>
+            {
                 AdminReply::refused(RefusalReason::Busy, "this node is repairing its data; choose another one").encode()
             }
             Ok(AdminMessage::Command(AdminCommand::Chunk(Chunk { id, number }), _)) => {
                 self.parts.snapshots.read_for_operator(now, request, id, number, &mut self.parts.out);
                 return None;
+            }
+            Ok(AdminMessage::Command(AdminCommand::Entries(query), _)) => {
+                commands::read_entries(&mut self.parts, query)
             }
             Ok(AdminMessage::Command(command, seen)) => {
                 let done = self.changes(now).command(&command, seen).and_then(|change| self.carry_out(change));

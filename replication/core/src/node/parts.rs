@@ -10,6 +10,7 @@ use crate::consensus::{Consensus, Role};
 use crate::id::Term;
 use crate::message::{AppendAck, AppendEntry, Message};
 use crate::node::admin::changes::Changes;
+use crate::node::admin::entries::EntrySource;
 use crate::node::admin::report::Report;
 use crate::node::context::context;
 use crate::node::output::Outbox;
@@ -340,6 +341,17 @@ impl Parts {
     pub(super) fn changes(&self) -> Changes<'_> {
         let Self { config, replica, leader, peers, execution, snapshots, .. } = self;
         Changes { now: self.now, config, replica, leader: leader.as_ref(), peers, execution, snapshots }
+    }
+
+    /// Returns the view from which an archiver's queries are answered.
+    pub(super) fn entry_source(&self) -> EntrySource<'_> {
+        EntrySource {
+            config: &self.config,
+            raft: self.raft(),
+            execution: &self.execution,
+            cluster: self.peers.cluster(),
+            clock: self.time.agreed_clock(),
+        }
     }
 
     /// Returns a read-only view of this node's components, from which its status report is built.

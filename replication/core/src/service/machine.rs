@@ -81,6 +81,12 @@ pub trait Machine: Any + Send {
     fn partitions(&mut self) -> Option<&mut dyn Partitions>;
 }
 
+/// Whether the [classifier](Machine::classifier) `classify` takes `request` for a read in this version
+/// of the service. A request on which it panics is not one.
+pub fn is_read(classify: fn(u32, &[u8]) -> Class, version: u32, request: &[u8]) -> bool {
+    crate::panics::catch(|| classify(version, request)) == Ok(Class::Read)
+}
+
 impl dyn Machine {
     /// Returns the state machine from which this object was made, for tests and invariants.
     ///

@@ -47,7 +47,7 @@ pub(crate) use context::{Caller, PartitionScope, Seed};
 pub use context::{ClientId, Context, Effects, QueryContext, RecordedContext, SessionEnd};
 pub use idempotency::{InvalidKey, KEY_BYTES_MAX, KEY_EXPIRY, KEY_OF_SESSION, KEYS_MAX, check_key, with_key};
 pub use interface::Interface;
-pub use machine::Machine;
+pub use machine::{Machine, is_read};
 pub use metrics::{InvalidMetric, Labeled, MetricValue, Metrics};
 pub use nesting::NESTING_MAX;
 pub(crate) use parallel::{Access, Loan, PartitionSet};

@@ -38,6 +38,15 @@ impl StoredRecord {
         head
     }
 
+    /// Appends the encoded record from byte `offset` on to `piece`, until that has `len_max` bytes.
+    pub(crate) fn write_piece(&self, mut offset: usize, len_max: usize, piece: &mut Vec<u8>) {
+        for part in [&self.head()[..], &self.body] {
+            let rest = part.get(offset..).unwrap_or_default();
+            offset = offset.saturating_sub(part.len());
+            piece.extend_from_slice(&rest[..rest.len().min(len_max - piece.len())]);
+        }
+    }
+
     /// Takes a [head](Self::head) and its body from the start of `from`. Returns `None` and takes
     /// nothing if they are incomplete.
     pub fn parse(from: &mut impl Buf) -> Option<Self> {

@@ -45,5 +45,5 @@ pub use crate::service::table::{
 pub use snapshot_store::DurableSnapshotStore;
 pub(crate) use snapshot_store::EARLY_CHUNKS_MAX;
 pub use store::Store;
-pub use stream::has_tables;
+pub use stream::peek_tables;
 pub use work::{carry_out, load_newest};

@@ -414,7 +414,7 @@ impl Store {
 
     /// Writes the `state` of a backup to disk, so that the node's next start continues from it.
     /// `wanted` describes the snapshot that the state represents. The state must [have
-    /// tables](super::has_tables). If the backup is damaged, reading `state` must fail before it
+    /// tables](super::peek_tables). If the backup is damaged, reading `state` must fail before it
     /// reaches the end.
     ///
     /// # Errors

@@ -15,6 +15,8 @@ use crate::restore::{RestoreError, array, read_exactly};
 use crate::service::table::layers::Totals;
 use crate::service::table::layout::ROWS_CHECKED;
 use crate::session::SnapshotError;
+use crate::snapshot::Opened;
+use crate::storage::StorageError;
 
 /// Format version at the start of a snapshot's serialized state if the snapshot contains key-value
 /// tables. The tables come first. The rest of the state follows, encoded as in a snapshot without
@@ -23,8 +25,23 @@ pub(crate) const VERSION: u16 = 8;
 
 /// Whether a snapshot contains key-value tables. `state` is the first bytes of the snapshot's
 /// serialized state.
-pub fn has_tables(state: &[u8]) -> bool {
+pub(super) fn has_tables(state: &[u8]) -> bool {
     state.starts_with(&VERSION.to_be_bytes())
+}
+
+/// Returns whether the state of `backup` has tables. The state can still be read from its start.
+///
+/// # Errors
+/// [`StorageError::Damaged`] if it cannot be read.
+pub fn peek_tables(backup: &mut Opened) -> Result<bool, StorageError> {
+    let mut start = Vec::new();
+    let read = backup.state.by_ref().take(size_of_val(&VERSION) as u64).read_to_end(&mut start);
+    read.map_err(|error| StorageError::Damaged(format!("the backup cannot be read: {error}")))?;
+
+    let found = has_tables(&start);
+    let rest = std::mem::replace(&mut backup.state, Box::new(io::empty()));
+    backup.state = Box::new(Read::chain(io::Cursor::new(start), rest));
+    Ok(found)
 }
 
 /// Encodes the header that precedes the tables in a snapshot: the format version and the number of

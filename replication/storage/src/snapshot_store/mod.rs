@@ -30,10 +30,11 @@ pub use self::format::{SUFFIX as SNAPSHOT_SUFFIX, file_name};
 use self::writer::{GradualWriter, SYNC_EVERY};
 use crate::Safety;
 use crate::directory::{create_directory, is_of_volume, lock, names_in, parent};
-use crate::space::check_growth;
+use crate::space::{check_growth, check_reserve};
 
 const TAKING: &str = "taking.part";
-const RECEIVING: &str = "receiving.part";
+/// Name of a partly received snapshot.
+pub const RECEIVING: &str = "receiving.part";
 
 /// A snapshot store in a directory. See the [module](self).
 #[derive(Debug)]
@@ -384,6 +385,10 @@ impl SnapshotStore for FileSnapshotStore {
             return Ok(());
         }
         self.abandon()?;
+        if self.keeps_part {
+            self.discard(RECEIVING)?;
+            check_reserve(&self.files, &self.path, info.len)?;
+        }
         let file = self.create(RECEIVING)?;
         let begun = file.write_all_at(&header(info.index, info.term), 0);
         // The trailer tells a later process which snapshot this is.

@@ -1,8 +1,8 @@
 //! `hovercraft cluster backup`: copies the state of a running cluster.
 
-use std::io::IsTerminal;
 use std::path::PathBuf;
 use std::process::ExitCode;
+use std::time::Duration;
 
 use hovercraft_control::admin::{BackupError, Copied};
 use hovercraft_core::NodeId;
@@ -15,7 +15,9 @@ use r2p2_udp::wall_time;
 use serde_json::json;
 
 use super::contact::{Contact, Options, parse_node};
-use crate::output::{Failure, say, tell, tell_progress};
+use super::{archive, follow};
+use crate::output::{Failure, say, tell};
+use crate::progress::ProgressBar;
 
 /// Back up the whole state of the cluster into a directory, while the cluster keeps running.
 ///
@@ -23,12 +25,21 @@ use crate::output::{Failure, say, tell, tell_progress};
 /// the default, that includes every write that was acknowledged before this command. If the leader
 /// fails, the next one takes over. Every part is verified on arrival, and the whole backup at the
 /// end. `hovercraft cluster restore` creates a new cluster from it.
+///
+/// With --follow, the command keeps running, and archives every log entry after the backup. You can
+/// then recover to any point with `hovercraft cluster replay`, and see who wrote what with
+/// `hovercraft cluster log`.
 #[derive(clap::Args, Debug)]
 #[command(mut_arg("timeout", |timeout| timeout.default_value("3600")))]
-#[command(after_help = "Exit code 1 after the timeout, or after 10 seconds without a node to copy from.\n\n\
+#[command(
+    after_help = "Exit code 1 after the timeout, or after 10 seconds without a node to copy from. With --follow, the \
+    timeout applies to each base backup; the exit code is 1 after a minute without a leader, and 75 if the disk is \
+    full.\n\n\
     Examples:\n  \
         hovercraft cluster backup ./backup-monday\n  \
-        hovercraft cluster backup ./backup --from 2      read from n2, to spare the leader")]
+        hovercraft cluster backup ./backup --from 2      read from n2, to spare the leader\n  \
+        hovercraft cluster backup ./archive --follow --keep 14d"
+)]
 pub(super) struct Args {
     /// Directory for the backup. It may be new, or contain earlier backups, which are all kept. Only
     /// one backup at a time can write to it.
@@ -41,33 +52,40 @@ pub(super) struct Args {
     /// backup then has the state from when it was begun.
     #[arg(long)]
     resume: bool,
+    /// Archive every later log entry too, until Ctrl-C. The directory gets a new base backup about
+    /// once a day.
+    #[arg(long, conflicts_with_all = ["from", "resume", "json"])]
+    follow: bool,
+    /// Delete the files that no recovery to a point within this period needs, for example 14d or
+    /// 12h. The newest backup always stays.
+    #[arg(long, value_name = "DURATION", value_parser = parse_period)]
+    keep: Option<Duration>,
     #[command(flatten)]
     options: Options,
 }
 
+fn parse_period(text: &str) -> Result<Duration, &'static str> {
+    let period = humantime::parse_duration(text).ok().filter(|period| !period.is_zero());
+    period.ok_or("expected a duration such as 14d or 12h")
+}
+
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
+    if args.follow {
+        crate::logging::start();
+    }
     let mut contact = Contact::new(&args.options)?;
-    let _lock = FileSnapshotStore::lock_backups(&files(), &args.directory).map_err(|error| match error {
-        StorageError::InUse(path) => Failure::new(format!("another process is using {}", path.display()))
-            .todo("Wait until the other backup has finished, or choose another directory."),
-        error => Failure::new(error),
-    })?;
+    let _lock = archive::lock(&args.directory)?;
+    if args.follow {
+        return follow::run(&mut contact, &args.directory, args.keep);
+    }
+
     let mut snapshot_store =
         FileSnapshotStore::open_backups(&files(), &args.directory, args.resume).map_err(Failure::new)?;
     let earlier = snapshot_store.list();
-    let shows = std::io::stderr().is_terminal();
-    let mut shown = 0;
-    let progress = |there: u64, all: u64| {
-        let percent = there * 100 / all.max(1);
-        if shows && percent != shown {
-            shown = percent;
-            tell_progress(format_args!("\r{percent:3} % of {} KiB", all * 8));
-        }
-    };
+    let mut bar = None;
+    let progress = |copied, all| bar.get_or_insert_with(|| ProgressBar::new("copying", all)).set(copied);
     let made = contact.operator.backup(args.from, &mut snapshot_store, contact.timeout, progress);
-    if shows {
-        tell("");
-    }
+    drop(bar);
     let Copied { info, from: id, status } = made.map_err(|error| match error {
         BackupError::Operator(error) => error.into(),
         error => Failure::new(error),
@@ -77,8 +95,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     }
     let is_new = earlier.iter().all(|other| other.id != info.id);
     let path = snapshot_store.path_of(&info);
-    let backup = Backup::list(&files(), &path).map_err(Failure::new)?.pop();
-    let mut backup = backup.ok_or_else(|| Failure::new(format!("{} has disappeared", path.display())))?;
+    let mut backup = Backup::open(&files(), &path).map_err(Failure::new)?;
     if is_new {
         backup.write_label(&files(), &status.service, wall_time()).map_err(Failure::new)?;
     }
@@ -92,6 +109,10 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
         } else {
             keys.sign_backup(&args.directory, &info).map_err(Failure::new)?;
         }
+    }
+    if let Some(keep) = args.keep {
+        let failed = |error: StorageError| Failure::new(format!("cannot delete old backups: {}", error.detail()));
+        archive::prune(&args.directory, keep, Some(backup.cluster)).map_err(failed)?;
     }
     match Backup::list(&files(), &args.directory) {
         Ok(all) if latest(&all).len() > 1 => tell(

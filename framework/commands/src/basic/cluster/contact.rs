@@ -13,7 +13,7 @@ use crate::command::{load_config, within};
 use crate::output::{Failure, say, tell};
 use crate::place::find_config;
 
-/// Options of every `cluster` subcommand except `restore`.
+/// Options of every `cluster` subcommand that talks to a cluster.
 #[derive(clap::Args, Debug)]
 pub(super) struct Options {
     /// Configuration of the cluster [default: that of the cluster started by `hovercraft up`].

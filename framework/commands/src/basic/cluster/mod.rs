@@ -4,13 +4,17 @@
 mod accept_state;
 mod accept_time;
 mod add;
+mod archive;
 mod backup;
 mod can_stop;
 mod contact;
+mod follow;
 mod init;
+mod log;
 mod quota;
 mod recover;
 mod remove;
+mod replay;
 mod restore;
 mod revoke;
 mod set;
@@ -68,6 +72,8 @@ enum Command {
     // Backups.
     Snapshot(snapshot::Args),
     Backup(backup::Args),
+    Log(log::Args),
+    Replay(replay::Args),
     Restore(restore::Args),
 
     // Emergencies, with the last resort last.
@@ -91,6 +97,8 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
         Command::Revoke(args) => revoke::run(args),
         Command::Snapshot(args) => snapshot::run(args),
         Command::Backup(args) => backup::run(args),
+        Command::Log(args) => log::run(args),
+        Command::Replay(args) => replay::run(args),
         Command::Restore(args) => restore::run(args),
         Command::Skip(args) => skip::run(args),
         Command::AcceptTime(args) => accept_time::run(args),

@@ -14,7 +14,7 @@ use serde_json::json;
 
 use super::contact::parse_node;
 use crate::any_app::AnyApp;
-use crate::backups::{describe, utc, verify};
+use crate::backups::{describe, mention_later_entries, utc, verify};
 use crate::catalog::{Catalog, catalog};
 use crate::output::{Failure, say};
 
@@ -80,6 +80,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     }
     let all = Backup::list(&files(), &args.backup).map_err(Failure::new)?;
     let backup = choose(&all, args.latest)?;
+    mention_later_entries(&args.backup, backup);
     let nodes: Vec<NodeId> = match args.id {
         Some(id) => vec![id],
         None => config.nodes.iter().filter(|entry| !entry.join).map(|entry| entry.node()).collect(),

@@ -168,7 +168,7 @@ impl Changes<'_> {
             }
             AdminCommand::Snapshot(0) => self.snapshot(LogIndex::MAX),
             AdminCommand::Snapshot(enough) => self.snapshot(enough),
-            AdminCommand::Chunk(_) => Ok(Change::None),
+            AdminCommand::Chunk(_) | AdminCommand::Entries(_) => Ok(Change::None),
         }
     }
 

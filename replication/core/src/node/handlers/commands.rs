@@ -1,7 +1,10 @@
 //! Carries out changes of the members, the settings and the leader, whether an operator commands them
 //! or the leader begins them itself. [`Changes`] decides on them.
 
+use bytes::Bytes;
+
 use super::elections::hand_over;
+use crate::admin::Entries;
 use crate::applier::Work;
 use crate::consensus::Consensus;
 use crate::id::{LogIndex, MemberId};
@@ -102,6 +105,18 @@ pub(crate) fn want_snapshot(parts: &mut Parts, enough: LogIndex) -> bool {
     let is_new = parts.snapshots.want(parts.execution.dispatched().min(enough));
     parts.unsettle();
     is_new
+}
+
+/// Returns the encoded reply to an archiver's query.
+pub(crate) fn read_entries(parts: &mut Parts, query: Entries) -> Bytes {
+    let report = match parts.entry_source().report(query) {
+        Ok(report) => report,
+        Err(refusal) => return refusal.encode(),
+    };
+    parts.out.counters_mut().archive_bytes_sent += report.piece.len() as u64;
+    // The query may have missed an entry that has to be read from the WAL.
+    parts.is_unsettled |= parts.raft().log().has_wishes();
+    report.emit()
 }
 
 /// Appends a membership that contains only this node, and begins a new cluster with the present

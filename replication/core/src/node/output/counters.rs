@@ -281,6 +281,8 @@ r2p2::counters! {
     snapshot_reports_ignored,
     /// Snapshot chunks given to other nodes and to operators.
     snapshot_chunks_sent,
+    /// Bytes of log entries sent to archivers.
+    archive_bytes_sent,
     /// Requests for snapshot chunks refused because too many were being read.
     snapshot_chunks_refused,
     /// Snapshot chunks asked for; a chunk that is asked for again counts again.

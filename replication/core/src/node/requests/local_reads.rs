@@ -16,9 +16,8 @@ use crate::log::settings::Settings;
 use crate::node::context::Context;
 use crate::node::output::status::Queue;
 use crate::node::output::{Outbox, Output};
-use crate::panics::catch;
 use crate::position::Position;
-use crate::service::{Class, Descriptor, Fit};
+use crate::service::{Class, Descriptor, Fit, is_read};
 
 /// Maximum number of pending local reads of a node.
 pub const LOCAL_READS_MAX: usize = 4096;
@@ -149,10 +148,7 @@ impl LocalReads {
             return Err(LocalReadError::Incompatible(version));
         }
 
-        match catch(|| (self.classify)(version, request)) {
-            Ok(Class::Read) => Ok(()),
-            Ok(Class::Write) | Err(_) => Err(LocalReadError::NotARead),
-        }
+        if is_read(self.classify, version, request) { Ok(()) } else { Err(LocalReadError::NotARead) }
     }
 
     /// Whether the `active` version would accept a client of this build. It does not before a

@@ -201,6 +201,11 @@ impl Waiting {
 /// Methods that maintain the clock whose time leaders write into log entries, and that handle
 /// changes of this node's Raft role.
 impl Timekeeper {
+    /// The conversion from log time to the time of day, as of the last applied entry.
+    pub(crate) fn agreed_clock(&self) -> AgreedClock {
+        self.apply_report.clock
+    }
+
     /// Creates the timekeeping state of a starting node. At this point the node knows neither the
     /// time of day nor the current value of the clock that timestamps log entries.
     pub(crate) fn new(config: &Arc<NodeConfig>) -> Self {

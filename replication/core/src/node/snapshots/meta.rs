@@ -115,7 +115,7 @@ impl Meta {
     }
 
     /// Encodes the metadata in the format of the [module](self).
-    pub(crate) fn emit(&self) -> Bytes {
+    pub fn emit(&self) -> Bytes {
         let (membership, settings) = (self.membership.emit(), self.settings.emit());
         let mut to = Vec::with_capacity(
             HEAD_LEN + 12 + membership.len() + settings.len() + REQUEST_LEN * self.sessionless.len(),

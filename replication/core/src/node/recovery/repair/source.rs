@@ -116,15 +116,13 @@ impl RepairSource {
 /// `records` begins with the entry that `fetch` asks for. The piece begins `fetch.offset` bytes
 /// into that record, and has at most `PIECE_LEN` bytes.
 fn piece(fetch: &RepairFetch, records: impl Iterator<Item = StoredRecord>) -> Holding {
-    let (mut piece, mut skipped) = (Vec::new(), fetch.offset as usize);
+    let mut piece = Vec::new();
+    let mut offset = fetch.offset as usize;
     for record in records {
-        for part in [&record.head()[..], &record.body] {
-            let rest = part.get(skipped..).unwrap_or_default();
-            skipped = skipped.saturating_sub(part.len());
-            piece.extend_from_slice(&rest[..rest.len().min(PIECE_LEN - piece.len())]);
-        }
+        record.write_piece(offset, PIECE_LEN, &mut piece);
+        offset = offset.saturating_sub(StoredRecord::HEAD_LEN + record.body.len());
         // An offset beyond the first record is invalid, and must not cost a walk through the log.
-        if piece.len() == PIECE_LEN || skipped > 0 {
+        if piece.len() == PIECE_LEN || offset > 0 {
             break;
         }
     }

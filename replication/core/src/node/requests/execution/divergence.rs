@@ -60,6 +60,8 @@ pub(crate) struct Divergence {
     round: (Instant, LogIndex),
     /// The last index at which a quorum had the same state hash as this replica.
     confirmed: LogIndex,
+    /// The newest hash that a quorum has confirmed since this process started.
+    confirmed_hash: Option<StateHash>,
     /// The index at which a quorum had a different state hash than this replica. Cleared when the
     /// state is replaced.
     diverged_at: Option<LogIndex>,
@@ -67,9 +69,6 @@ pub(crate) struct Divergence {
     /// repairing it. That quorum runs a different program, so this replica's state may be the
     /// correct one.
     is_repair_held: bool,
-    /// Whether a quorum of replicas has confirmed a hash of this replica's state since this process
-    /// started.
-    is_compared: bool,
     /// When, and at which index, the replicas' state hashes began to differ with no quorum for any
     /// of them.
     dispute: Option<(Instant, LogIndex)>,
@@ -110,7 +109,12 @@ impl Divergence {
 
     /// Whether a quorum has confirmed a hash of this replica's state since this process started.
     pub(crate) fn is_compared(&self) -> bool {
-        self.is_compared
+        self.confirmed_hash.is_some()
+    }
+
+    /// The newest hash that a quorum has confirmed since this process started.
+    pub(crate) fn confirmed_hash(&self) -> Option<StateHash> {
+        self.confirmed_hash
     }
 
     /// The index from which the replicas' states differ, if no quorum has agreed on a state hash
@@ -153,9 +157,9 @@ impl Divergence {
             open_from: 0,
             round: (Instant::ZERO, 0),
             confirmed: 0,
+            confirmed_hash: None,
             diverged_at: None,
             is_repair_held: false,
-            is_compared: false,
             dispute: None,
             disputed_at: None,
             defers: false,
@@ -279,7 +283,9 @@ impl Divergence {
         let node = me.node();
         match self.digests.judge(me, self.open_from, members)? {
             (index, Verdict::Confirmed(hash)) => {
-                (self.confirmed, self.open_from, self.is_compared) = (index, index + 1, true);
+                self.confirmed = index;
+                self.confirmed_hash = Some(hash);
+                self.open_from = index + 1;
                 (self.dispute, self.disputed_at, self.defers) = (None, None, false);
                 return Some((hash, Outcome::Confirmed));
             }

@@ -1,0 +1,210 @@
+//! What the commands that write or read an archive share.
+
+use std::fmt::Debug;
+use std::path::{Path, PathBuf};
+use std::str::FromStr;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+
+use hovercraft_archive::{Archive, ArchiveError, History, Replay, Target, Verifier as _};
+use hovercraft_config::ClusterConfig;
+use hovercraft_core::node::service_of_snapshot;
+use hovercraft_core::storage::StorageError;
+use hovercraft_core::{ClusterId, LogIndex, UnixTime};
+use hovercraft_runtime::storage::backups::Backup;
+use hovercraft_runtime::storage::files;
+use hovercraft_runtime::storage::snapshot_store::FileSnapshotStore;
+use r2p2_udp::wall_time;
+
+use crate::any_app::AnyApp;
+use crate::backups::{self, ADVICE_ON_TMPDIR, CurrentKeys, Trust, TrustArgs};
+use crate::catalog::catalog;
+use crate::command::config_or_default;
+use crate::output::{Failure, Table, tell};
+use crate::signals::StopSignals;
+
+/// The archive that `log` or `replay` reads.
+#[derive(clap::Args, Debug)]
+pub(super) struct ArchiveArgs {
+    /// Directory written by `hovercraft cluster backup --follow`.
+    #[arg(value_name = "DIRECTORY")]
+    pub(super) directory: PathBuf,
+    /// Use only the files of this cluster. Every restore and recovery starts a new one.
+    #[arg(long, value_name = "ID", value_parser = parse_cluster)]
+    cluster: Option<ClusterId>,
+    /// Configuration that names the cluster's key file. No node needs to run [default: that of the
+    /// cluster started by `hovercraft up`].
+    #[arg(long, value_name = "FILE")]
+    config: Option<PathBuf>,
+    #[command(flatten)]
+    trust: TrustArgs,
+}
+
+impl ArchiveArgs {
+    /// Lists the archive, and warns about bases that cannot be read.
+    pub(super) fn list(&self) -> Result<Archive, Failure> {
+        let directory = self.directory.display();
+        if !self.directory.is_dir() {
+            return Err(Failure::usage(format!("there is no directory {directory}")));
+        }
+        let archive = Archive::list(&files(), &self.directory)
+            .map_err(|error| Failure::new(format!("cannot read {directory}: {}", error.detail())))?;
+
+        for error in archive.unreadable() {
+            tell(format_args!("warning: ignoring a base backup: {}", error.detail()));
+        }
+        Ok(archive)
+    }
+
+    /// Returns the histories in `archive` that the arguments select. There is at least one.
+    pub(super) fn select<'a>(&self, archive: &'a Archive) -> Result<&'a [History], Failure> {
+        let directory = self.directory.display();
+        match self.cluster {
+            _ if archive.histories().is_empty() => Err(Failure::new(format!("{directory} contains no usable backup"))),
+            None => Ok(archive.histories()),
+            Some(cluster) => archive.history(cluster).map(std::slice::from_ref).ok_or_else(|| {
+                Failure::new(format!("{directory} has no files of cluster {cluster}"))
+                    .means(range_table(archive.histories()))
+            }),
+        }
+    }
+
+    /// Loads the configuration and the keys, and starts to handle Ctrl-C so that no temporary files remain.
+    pub(super) fn reader(&self) -> Result<Reader, Failure> {
+        // A service reports trouble with its resources only in the log.
+        crate::logging::subscribe(tracing::Level::WARN.into());
+
+        let config = config_or_default(self.config.as_deref())?;
+        let trust = self.trust.load(&config)?;
+        let signer = self.trust.signer(&config);
+        Ok(Reader { config, trust, signer, stop: StopSignals::listen()?.into_flag()? })
+    }
+}
+
+/// Replays the entries of an archive.
+pub(super) struct Reader {
+    config: ClusterConfig,
+    pub(super) trust: Trust,
+    pub(super) signer: CurrentKeys,
+    pub(super) stop: Arc<AtomicBool>,
+}
+
+impl Reader {
+    /// Verifies `base`, loads it into its service, and calls `work` with both.
+    pub(super) fn with_base<T: Send>(
+        &self,
+        base: &Backup,
+        work: impl FnOnce(&'static AnyApp, Replay) -> Result<T, Failure> + Send,
+    ) -> Result<T, Failure> {
+        const ADVICE: &str = "To start from an earlier base backup, move this one out of the directory.";
+
+        self.trust.verify_backup(&base.path).map_err(|error| Failure::new(error).todo(ADVICE))?;
+        let failed = |error| backups::load_failure(base, &self.stop, &error);
+        let opened = backups::open(base, &self.stop).map_err(failed)?;
+
+        let service = service_of_snapshot(&opened.meta);
+        let service = service.ok_or_else(|| Failure::new(ArchiveError::Format(base.path.clone())))?;
+        let app = catalog().find_app(service.name()).ok_or_else(|| Failure::usage("this binary has no service"))?;
+        app.offline(&self.config).replay(&base.path, opened, |replay| work(app, replay)).map_err(failed)?
+    }
+}
+
+/// A point that the user names.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum Point {
+    Entry(LogIndex),
+    Time(UnixTime),
+    End,
+}
+
+impl Point {
+    pub(super) fn target_in(self, history: &History) -> Target {
+        match self {
+            Self::Entry(index) => Target::Entry(index),
+            Self::Time(time) => Target::Time(time),
+            Self::End => Target::Entry(history.last()),
+        }
+    }
+}
+
+impl FromStr for Point {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        if text == "end" {
+            return Ok(Self::End);
+        }
+        let point = text.parse().map(Self::Entry).or_else(|_| text.parse().map(Self::Time));
+        point.map_err(|_| "expected the number of an entry, a time such as 2027-01-15T08:00:00Z, or `end`")
+    }
+}
+
+/// Explains why a replay has not reached its target, and how far one can get.
+pub(super) fn replay_failure(error: &ArchiveError, replay: &Replay) -> Failure {
+    let failure = Failure::new(error);
+    match error {
+        ArchiveError::Interrupted => failure,
+        ArchiveError::Storage(StorageError::Full(_)) => failure.todo(ADVICE_ON_TMPDIR),
+        ArchiveError::NoBase => {
+            failure.means(format!("The base backup has entry {}, at {}.", replay.index(), replay.time()))
+        }
+        ArchiveError::HashMismatch { .. } => failure
+            .means(format!("The last entry that can be reached with a verified state is {}.", replay.last_confirmed())),
+        _ => failure.means(format!("The last entry that can be reached is {}, at {}.", replay.index(), replay.time())),
+    }
+}
+
+/// Returns the recoverable ranges as a table.
+pub(super) fn range_table(histories: &[History]) -> Table {
+    let time = |time: Option<UnixTime>| time.map_or_else(|| "-".to_owned(), |time| time.to_string());
+
+    let mut table = Table::new(&["CLUSTER", "FIRST ENTRY", "LAST ENTRY", "FROM", "UNTIL"]);
+    for history in histories {
+        for range in history.ranges() {
+            let cluster = history.cluster().to_string();
+            table.row([cluster, range.first.to_string(), range.last.to_string(), time(range.from), time(range.until)]);
+        }
+    }
+    table
+}
+
+/// Locks a directory of backups until the result is dropped, and creates it if necessary.
+pub(super) fn lock(directory: &Path) -> Result<Box<dyn Debug + Send>, Failure> {
+    FileSnapshotStore::lock_backups(&files(), directory).map_err(|error| match error {
+        StorageError::InUse(path) => Failure::new(format!("another process is using {}", path.display()))
+            .todo("Wait until the other backup has finished, or choose another directory."),
+        error => Failure::new(error.detail()),
+    })
+}
+
+/// Deletes the files in `directory` that no recovery within the last `keep` needs. `cluster` is the one
+/// that is being backed up, if that is known.
+pub(super) fn prune(directory: &Path, keep: Duration, cluster: Option<ClusterId>) -> Result<(), StorageError> {
+    let cutoff = UnixTime::EPOCH + now().since(UnixTime::EPOCH).saturating_sub(keep);
+    Archive::list(&files(), directory)?.prune(cutoff, cluster)
+}
+
+/// Returns the time of day on this machine.
+pub(super) fn now() -> UnixTime {
+    UnixTime::EPOCH + Duration::from_micros(wall_time())
+}
+
+fn parse_cluster(text: &str) -> Result<ClusterId, &'static str> {
+    u64::from_str_radix(text, 16).map(ClusterId).map_err(|_| "expected an id that `hovercraft cluster log` lists")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_point_is_an_entry_a_time_or_the_end() {
+        assert_eq!("8811".parse(), Ok(Point::Entry(8811)));
+        assert_eq!("1970-01-01T01:00:02+01:00".parse(), Ok(Point::Time(UnixTime::from_nanos(2_000_000_000))));
+        assert_eq!("end".parse(), Ok(Point::End));
+        for wrong in ["", "-1", "yesterday", "2027-01-15", "2027-01-15T08:00:00"] {
+            assert!(wrong.parse::<Point>().is_err(), "{wrong}");
+        }
+    }
+}

@@ -1,0 +1,122 @@
+//! `hovercraft cluster backup --follow`: drives an [`Archiver`], and takes its bases on another thread.
+
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::sync::atomic::Ordering;
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+
+use hovercraft_archive::{ArchiveError, Archiver, ArchiverConfig, ArchiverError, Staging};
+use hovercraft_config::ClusterConfig;
+use hovercraft_control::admin::{BackupError, Operator};
+use hovercraft_core::ClusterId;
+use hovercraft_core::storage::StorageError;
+use hovercraft_runtime::storage::backups::Backup;
+use hovercraft_runtime::storage::files;
+
+use super::archive;
+use super::contact::Contact;
+use crate::backups::CurrentKeys;
+use crate::output::Failure;
+use crate::signals::StopSignals;
+
+/// Archives into `directory`, whose lock the caller holds, until a signal stops the process.
+pub(super) fn run(contact: &mut Contact, directory: &Path, keep: Option<Duration>) -> Result<ExitCode, Failure> {
+    let stop = StopSignals::listen()?.into_flag()?;
+    let keys = contact.config.key_source();
+    if keys.load().map_err(Failure::new)?.is_some_and(|keys| !keys.can_sign_backups()) {
+        tracing::warn!("only the key file of the cluster can sign an archive, so `cluster replay` will need --trust");
+    }
+
+    let bases =
+        Bases { config: contact.config.clone(), directory: directory.to_owned(), timeout: contact.timeout, keep };
+    // The disk may be too full for the first segment. No cluster is known yet, so each keeps its newest base.
+    bases.prune(None);
+
+    let mut config = ArchiverConfig::default();
+    // Entries are deleted only together with their base.
+    config.base_interval = config.base_interval.min(keep.unwrap_or(Duration::MAX));
+    let operator = &mut contact.operator;
+    let mut archiver = Archiver::new(operator.now(), &files(), directory, Box::new(CurrentKeys(keys)), config);
+
+    let mut running_base: Option<JoinHandle<Option<Backup>>> = None;
+    while !stop.load(Ordering::Relaxed) {
+        operator.step_archiver(&mut archiver).map_err(explain)?;
+
+        if let Some(finished) = running_base.take_if(|thread| thread.is_finished()) {
+            archiver.finish_base(operator.now(), finished.join().ok().flatten().as_ref());
+        }
+        if archiver.start_base(operator.now()) {
+            running_base = Some(bases.clone().spawn()?);
+        }
+    }
+
+    // An unfinished base is abandoned here, and resumed at the next start.
+    operator.finish_archiver(&mut archiver).map_err(|error| explain(error.into()))?;
+    tracing::info!(entry = archiver.status(operator.now()).archived, "stopped archiving");
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Takes base backups, and deletes expired files.
+#[derive(Clone)]
+struct Bases {
+    config: ClusterConfig,
+    directory: PathBuf,
+    timeout: Duration,
+    keep: Option<Duration>,
+}
+
+impl Bases {
+    /// Takes one base on a new thread, which logs any failure.
+    fn spawn(self) -> Result<JoinHandle<Option<Backup>>, Failure> {
+        let work = move || match self.take() {
+            Ok(base) => {
+                self.prune(Some(base.cluster));
+                Some(base)
+            }
+            Err(failure) => {
+                tracing::error!(error = failure.what(), "the base backup has failed, and will be retried");
+                None
+            }
+        };
+        let spawned = thread::Builder::new().name("base backup".to_owned()).spawn(work);
+        spawned.map_err(|error| Failure::new(format!("cannot start a thread: {error}")))
+    }
+
+    fn take(&self) -> Result<Backup, Failure> {
+        let mut operator = Operator::connect(&self.config.client_options())?;
+        let mut staging = Staging::open(&files(), &self.directory).map_err(|error| Failure::new(error.detail()))?;
+
+        let copied = operator.backup(None, staging.store(), self.timeout, |_, _| {}).map_err(|error| match error {
+            // The usual message has advice for a single backup.
+            BackupError::Storage(error) => Failure::new(error.detail()),
+            error => Failure::new(error),
+        })?;
+        staging.publish(&copied.info, archive::now(), &CurrentKeys(self.config.key_source())).map_err(Failure::new)
+    }
+
+    fn prune(&self, cluster: Option<ClusterId>) {
+        if let Some(keep) = self.keep
+            && let Err(error) = archive::prune(&self.directory, keep, cluster)
+        {
+            tracing::error!(error = error.detail(), "cannot delete expired files");
+        }
+    }
+}
+
+fn explain(error: ArchiverError) -> Failure {
+    const RESTART: &str = "Start the command again; it continues after the last file.";
+
+    match error {
+        ArchiverError::Operator(error) => error.into(),
+        ArchiverError::Archive(ArchiveError::Storage(StorageError::Full(fault))) => {
+            Failure::disk_full(format!("the archive's disk is full: {fault}"))
+                .means("The existing files are intact, and the cluster is not affected.")
+                .todo(format!("Free some space, or shorten --keep. {RESTART}"))
+        }
+        ArchiverError::Archive(ArchiveError::Damaged { .. } | ArchiveError::Foreign { .. }) => {
+            Failure::new(error).todo(format!("Move that file out of the archive. {RESTART}"))
+        }
+        error => Failure::new(error),
+    }
+}

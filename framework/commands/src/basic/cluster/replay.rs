@@ -1,0 +1,172 @@
+//! `hovercraft cluster replay`: turns an archive into a backup of any point in it.
+
+use std::fs;
+use std::ops::ControlFlow;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use hovercraft_archive::{ArchiveError, History, Observer, Replay, Staging, Target};
+use hovercraft_core::{LogIndex, UnixTime};
+use hovercraft_runtime::storage::backups::Backup;
+use hovercraft_runtime::storage::{files, names_in};
+use serde_json::json;
+
+use super::archive::{self, ArchiveArgs, Point, Reader, range_table, replay_failure};
+use crate::output::{Failure, say, tell};
+use crate::progress::ProgressBar;
+
+/// Write a backup of the state that the cluster had at any point of an archive.
+///
+/// The command needs no cluster. It loads a base backup into the service, executes the archived
+/// entries after it, and compares the state with each hash that the nodes agreed on. The result is an
+/// ordinary backup, for `hovercraft call --backup` or `hovercraft cluster restore`.
+///
+/// Use the binary of the nodes. It needs as much memory as a node, and tables need disk space in TMPDIR.
+#[derive(clap::Args, Debug)]
+#[command(after_help = "Exit code 1 if the point cannot be reached. No backup is written then.\n\n\
+    Examples:\n  \
+        hovercraft cluster replay ./archive --until 8811 --out ./before\n  \
+        hovercraft cluster replay ./archive --until 2027-01-04T09:00:00Z --out ./monday\n  \
+        hovercraft cluster replay ./archive --until end --out ./latest")]
+pub(super) struct Args {
+    #[command(flatten)]
+    archive: ArchiveArgs,
+    /// The last entry to include: its number, a time in RFC 3339, or `end`.
+    #[arg(long, value_name = "ENTRY|TIME|end")]
+    until: Point,
+    /// A new or empty directory for the backup.
+    #[arg(long, value_name = "BACKUP")]
+    out: PathBuf,
+    /// Print the result as one JSON object.
+    #[arg(long)]
+    json: bool,
+}
+
+/// The result of a replay.
+struct Written {
+    backup: Backup,
+    time: UnixTime,
+    verified: Option<LogIndex>,
+    revoked: Vec<u32>,
+}
+
+pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
+    let archive = args.archive.list()?;
+    let history = match args.archive.select(&archive)? {
+        [only] => only,
+        // The newest cluster may be the worthless one, for example after an accidental `cluster init`.
+        several => {
+            return Err(Failure::new("the archive has several clusters, so nothing was written")
+                .means(format!("Every restore and recovery starts a new one:\n{}", range_table(several)))
+                .todo("Choose one with --cluster ID."));
+        }
+    };
+    let target = args.until.target_in(history);
+    let base = history.base_for(target).map_err(|error| not_covered(&error, history))?;
+    let reader = args.archive.reader()?;
+
+    // A restore would choose among several backups by itself.
+    if !names_in(&files(), &args.out).map_err(|error| Failure::usage(error.detail()))?.is_empty() {
+        return Err(Failure::usage(format!("{} is not empty", args.out.display())).todo("Name a new directory."));
+    }
+    let is_new = !args.out.exists();
+    let _lock = archive::lock(&args.out)?;
+
+    let written = reader.with_base(base, |_, replay| write(replay, history, target, &reader, &args.out));
+    let written = written.inspect_err(|_| {
+        _ = Staging::discard(&files(), &args.out);
+        if is_new {
+            _ = fs::remove_dir(&args.out);
+        }
+    })?;
+
+    let mut revoked_later = history.revoked_keys(&reader.trust).unwrap_or_else(|error| {
+        tell(format_args!("warning: cannot tell which keys were revoked later: {error}"));
+        Vec::new()
+    });
+    revoked_later.retain(|key| !written.revoked.contains(key));
+    report(args, &written, &revoked_later);
+    Ok(ExitCode::SUCCESS)
+}
+
+fn write(
+    mut replay: Replay,
+    history: &History,
+    target: Target,
+    reader: &Reader,
+    out: &Path,
+) -> Result<Written, Failure> {
+    let first = replay.index();
+    let last = match target {
+        Target::Entry(index) => index,
+        Target::Time(time) => *history.entries_during(&(UnixTime::EPOCH..=time)).end(),
+    };
+    let mut progress =
+        Progress { bar: ProgressBar::new("replaying", last.saturating_sub(first)), first, stop: &reader.stop };
+    let replayed = replay.run(history, target, &reader.trust, &mut progress);
+    drop(progress);
+    replayed.map_err(|error| replay_failure(&error, &replay))?;
+
+    let save = || {
+        let mut staging = Staging::open(&files(), out)?;
+        let info = replay.save(staging.store())?;
+        staging.publish(&info, archive::now(), &reader.signer)
+    };
+    let backup = save().map_err(|error| Failure::new(format!("cannot write the backup: {error}")))?;
+
+    let revoked = replay.applier().settings().revoked.clone();
+    Ok(Written { backup, time: replay.time(), verified: replay.verified(), revoked })
+}
+
+fn not_covered(error: &ArchiveError, history: &History) -> Failure {
+    let ranges = range_table(std::slice::from_ref(history));
+    let failure = Failure::new(error).todo(format!("No backup was written. These ranges can be recovered:\n{ranges}"));
+    match error {
+        ArchiveError::Gap { first, .. } => {
+            failure.means(format!("The last entry that can be reached is {}.", first - 1))
+        }
+        ArchiveError::AfterEnd { .. } => failure.means("To get everything that was archived, use `--until end`."),
+        _ => failure,
+    }
+}
+
+fn report(args: &Args, Written { backup, time, verified, .. }: &Written, revoked_later: &[u32]) {
+    let index = backup.info.index;
+    if args.json {
+        say(json!({
+            "directory": args.out,
+            "file": backup.path,
+            "cluster": backup.cluster.to_string(),
+            "index": index,
+            "time": time,
+            "verified": verified,
+            "revoked_later": revoked_later,
+        }));
+        return;
+    }
+
+    say(format_args!("backup written to {}: state after entry {index}, at {time}", args.out.display()));
+    match verified {
+        Some(verified) => say(format_args!("the state matched the cluster's hash at entry {verified}")),
+        None => say("the archive has no hash between the base backup and that entry"),
+    }
+    for key in revoked_later {
+        say(format_args!(
+            "key {key} was revoked later; after a restore, run `hovercraft cluster revoke --number {key}` again"
+        ));
+    }
+}
+
+struct Progress<'a> {
+    bar: ProgressBar,
+    first: LogIndex,
+    stop: &'a AtomicBool,
+}
+
+impl Observer for Progress<'_> {
+    fn progress(&mut self, index: LogIndex) -> ControlFlow<()> {
+        self.bar.set(index - self.first);
+        if self.stop.load(Ordering::Relaxed) { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
+    }
+}

@@ -1,0 +1,217 @@
+//! Copies executed log entries from a node (protocol.md §7.21).
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use bytes::{Bytes, BytesMut};
+use hovercraft_core::admin::{AdminCommand, AdminReply, Entries, EntriesReport, LogStatus, Precondition};
+use hovercraft_core::id::{ClusterId, LogIndex};
+use hovercraft_core::snapshot::{CHUNK_LEN, ChunkWindow};
+use hovercraft_core::storage::StoredRecord;
+use r2p2::Address;
+use r2p2::client::{Outcome, SubmitError, Ticket};
+
+use super::{Operator, OperatorError, SILENCE_MAX, TIMEOUT, Transport};
+use crate::BoxFuture;
+
+/// Maximum distance between the first missing piece and the last requested one.
+const PIECES_AHEAD_MAX: u64 = Entries::DISTANCE_MAX / CHUNK_LEN as u64;
+/// Size in bytes at which a batch ends, so that its caller can store it.
+const BATCH_BYTES: u64 = 4 << 20;
+/// Duration after which a batch ends, for the same reason.
+const BATCH_TIME: Duration = Duration::from_secs(1);
+
+/// Consecutive entries that a node has executed.
+#[derive(Clone, Debug)]
+pub struct Batch {
+    /// The cluster to which the node belongs.
+    pub cluster: ClusterId,
+    /// The node's status when the batch started.
+    pub status: LogStatus,
+    /// The records from the requested index on. They may end before [`LogStatus::executed`].
+    pub records: Vec<StoredRecord>,
+}
+
+/// Reassembles records from pieces that arrive in any order.
+struct Assembly {
+    first: LogIndex,
+    records: Vec<StoredRecord>,
+    /// The bytes after the last complete record.
+    partial: BytesMut,
+    /// Number of the first missing piece.
+    next: u64,
+    early: BTreeMap<u64, Bytes>,
+    /// Whether a short piece has ended the records.
+    is_complete: bool,
+}
+
+impl Assembly {
+    fn new(first: LogIndex) -> Self {
+        Self {
+            first,
+            records: Vec::new(),
+            partial: BytesMut::new(),
+            next: 0,
+            early: BTreeMap::new(),
+            is_complete: false,
+        }
+    }
+
+    fn add(&mut self, number: u64, piece: Bytes) {
+        self.early.insert(number, piece);
+        while !self.is_complete
+            && let Some(piece) = self.early.remove(&self.next)
+        {
+            self.next += 1;
+            self.partial.extend_from_slice(&piece);
+            while let Some(record) = StoredRecord::parse(&mut self.partial) {
+                self.records.push(record);
+            }
+            self.is_complete = piece.len() != CHUNK_LEN || self.partial.len() > StoredRecord::LEN_MAX;
+        }
+    }
+
+    /// Returns the query for a missing piece. It counts from the first incomplete record, which keeps
+    /// the node's walk through its log short.
+    fn query(&self, number: u64, last: LogIndex) -> Entries {
+        let offset = self.partial.len() as u64 + (number - self.next) * CHUNK_LEN as u64;
+        Entries { first: self.first + self.records.len() as u64, last: Some(last), offset }
+    }
+}
+
+impl Operator<dyn Transport + '_> {
+    /// Copies executed entries from the node at `address`, starting at index `first`.
+    ///
+    /// The batch ends after about a second or 4 MiB, or at an entry that the node has to load from
+    /// its disk. So it may be empty although the node has further entries.
+    ///
+    /// # Errors
+    /// The node does not answer, or refuses.
+    pub fn entries(&mut self, address: Address, first: LogIndex) -> BoxFuture<'_, Result<Batch, OperatorError>> {
+        Box::pin(async move {
+            let request = encode(Entries { first, last: None, offset: 0 });
+            let report = decode(address, &self.ask_one(address, request, SILENCE_MAX).await?)?;
+            let cluster = ClusterId(report.cluster);
+            let status = report.status.ok_or(OperatorError::Unreadable { address })?;
+
+            let mut assembly = Assembly::new(first);
+            assembly.add(0, report.piece);
+
+            let mut in_flight = BTreeMap::new();
+            let copied = self.copy_pieces(address, cluster, status.executed, &mut assembly, &mut in_flight).await;
+            for ticket in in_flight.into_keys() {
+                self.cancel(ticket);
+            }
+            self.transport.with_endpoint(|endpoint, _| endpoint.set_admin_wait(Duration::ZERO));
+
+            // The records so far are valid, and a lasting error shows again in the next batch.
+            match copied {
+                Err(error) if assembly.records.is_empty() => Err(error),
+                _ => Ok(Batch { cluster, status, records: assembly.records }),
+            }
+        })
+    }
+
+    /// Leaves the unanswered queries in `in_flight`, each with the number of its piece.
+    async fn copy_pieces(
+        &mut self,
+        address: Address,
+        cluster: ClusterId,
+        last: LogIndex,
+        assembly: &mut Assembly,
+        in_flight: &mut BTreeMap<Ticket, u64>,
+    ) -> Result<(), OperatorError> {
+        let no_reply = || OperatorError::NoReply { asked: vec![address] };
+        let end = self.now() + BATCH_TIME;
+        let mut window = ChunkWindow::new(PIECES_AHEAD_MAX as usize);
+        let mut unasked = assembly.next;
+        let mut heard_at = self.now();
+
+        while !assembly.is_complete {
+            let is_due = self.now() >= end || assembly.next * CHUNK_LEN as u64 >= BATCH_BYTES;
+            if is_due && !assembly.records.is_empty() {
+                break;
+            }
+            if self.now().since(heard_at) >= SILENCE_MAX {
+                return Err(no_reply());
+            }
+
+            // The client retransmits lost queries by itself.
+            window.take_overtaken(self.now());
+            self.transport.with_endpoint(|endpoint, _| endpoint.set_admin_wait(window.round_trip() * 2));
+            for number in (unasked..assembly.next + PIECES_AHEAD_MAX).take(window.room()) {
+                match self.submit(address, encode(assembly.query(number, last))) {
+                    Err(SubmitError::Full { .. }) if !in_flight.is_empty() => break,
+                    ticket => _ = in_flight.insert(ticket?, number),
+                }
+                window.ask(self.now(), number);
+                unasked = number + 1;
+            }
+
+            for completion in self.wait(TIMEOUT).await? {
+                let Some(number) = in_flight.remove(&completion.ticket) else { continue };
+                let Outcome::Ok(reply) = completion.outcome else { return Err(no_reply()) };
+                heard_at = self.now();
+                window.arrived(heard_at, number);
+
+                let report = decode(address, &reply)?;
+                if report.cluster != cluster.0 {
+                    return Err(OperatorError::OtherCluster {
+                        address,
+                        found: ClusterId(report.cluster),
+                        chosen: cluster,
+                    });
+                }
+                assembly.add(number, report.piece);
+            }
+        }
+        Ok(())
+    }
+}
+
+fn encode(query: Entries) -> Bytes {
+    AdminCommand::Entries(query).encode_with(Precondition::default())
+}
+
+fn decode(address: Address, reply: &Bytes) -> Result<EntriesReport, OperatorError> {
+    EntriesReport::parse(reply).ok_or_else(|| match AdminReply::decode(reply) {
+        Some(AdminReply::Refused(refusal)) => OperatorError::Refused(refusal),
+        _ => OperatorError::Unreadable { address },
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn record(body_len: usize) -> StoredRecord {
+        StoredRecord { term: 1, entry: [7; _], body: vec![body_len as u8; body_len].into() }
+    }
+
+    #[test]
+    fn pieces_in_any_order_give_the_records_and_move_the_anchor_of_later_queries() {
+        let records = [record(10), record(3 * CHUNK_LEN), record(0)];
+        let stream: Vec<u8> = records.iter().flat_map(|record| [&record.head()[..], &record.body].concat()).collect();
+        let piece = |number: usize| Bytes::copy_from_slice(stream.chunks(CHUNK_LEN).nth(number).unwrap());
+
+        let mut assembly = Assembly::new(5);
+        assembly.add(0, piece(0));
+        let offset = (2 * CHUNK_LEN - StoredRecord::HEAD_LEN - 10) as u64;
+        assert_eq!(assembly.query(2, 9), Entries { first: 6, last: Some(9), offset });
+
+        for number in [3, 2, 1] {
+            assert!(!assembly.is_complete);
+            assembly.add(number as u64, piece(number));
+        }
+        assert!(assembly.is_complete);
+        assert_eq!(assembly.records, records);
+    }
+
+    #[test]
+    fn nothing_after_a_short_piece_is_used() {
+        let mut assembly = Assembly::new(1);
+        assembly.add(1, vec![0; CHUNK_LEN].into());
+        assembly.add(0, Bytes::new());
+        assert!(assembly.is_complete && assembly.records.is_empty());
+    }
+}

@@ -1,0 +1,96 @@
+//! The contents of an archive's directory: [`Archive`].
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::Arc;
+
+use hovercraft_core::file_system::{Files, Kind};
+use hovercraft_core::storage::StorageError;
+use hovercraft_core::{ClusterId, LogIndex, UnixTime};
+use hovercraft_storage::backups::Backup;
+use hovercraft_storage::directory::{names_in, remove_file};
+use hovercraft_storage::snapshot_store::SNAPSHOT_SUFFIX;
+
+use crate::History;
+use crate::history::written_at;
+
+/// A listing of an archive. A directory of ordinary backups is an archive without segments.
+#[derive(Debug)]
+pub struct Archive {
+    files: Files,
+    /// Sorted by the time of their newest files.
+    histories: Vec<History>,
+    unreadable: Vec<StorageError>,
+}
+
+impl Archive {
+    /// Lists the archive in `directory`, and changes no file. A missing directory is empty.
+    ///
+    /// # Errors
+    /// A directory cannot be read.
+    pub fn list(files: &Files, directory: &Path) -> Result<Self, StorageError> {
+        let mut bases = Vec::new();
+        let mut unreadable = Vec::new();
+        let mut clusters = BTreeSet::new();
+        for name in names_in(files, directory)? {
+            let path = directory.join(&name);
+            if name.ends_with(SNAPSHOT_SUFFIX) {
+                match Backup::list(files, &path) {
+                    Ok(found) => bases.extend(found),
+                    Err(error) => unreadable.push(error),
+                }
+            } else if let Ok(cluster) = u64::from_str_radix(&name, 16)
+                && files.kind(&path) == Some(Kind::Directory)
+            {
+                clusters.insert(cluster);
+            }
+        }
+        clusters.extend(bases.iter().map(|base| base.cluster.0));
+
+        let list = |cluster| History::list(files, directory, ClusterId(cluster), &bases);
+        let mut histories = clusters.into_iter().map(list).collect::<Result<Vec<_>, _>>()?;
+        histories.retain(|history| history.last() > 0);
+        histories.sort_by_cached_key(History::newest_time);
+        Ok(Self { files: Arc::clone(files), histories, unreadable })
+    }
+
+    /// The history of each cluster that has a file here. The most recently written one is last.
+    pub fn histories(&self) -> &[History] {
+        &self.histories
+    }
+
+    /// Returns the history of `cluster`, if it has a file here.
+    pub fn history(&self, cluster: ClusterId) -> Option<&History> {
+        self.histories.iter().find(|history| history.cluster() == cluster)
+    }
+
+    /// The errors of the bases that were left out. The other files remain usable.
+    pub fn unreadable(&self) -> &[StorageError] {
+        &self.unreadable
+    }
+
+    /// Deletes the files that no recovery to `cutoff` or later needs. The caller holds the directory's lock.
+    ///
+    /// The newest base of each cluster stays, until `current`, the cluster that is being backed up, has
+    /// one of its own.
+    ///
+    /// # Errors
+    /// A file cannot be deleted.
+    pub fn prune(&self, cutoff: UnixTime, current: Option<ClusterId>) -> Result<(), StorageError> {
+        let is_replaced =
+            current.and_then(|current| self.history(current)).is_some_and(|current| !current.bases().is_empty());
+        for history in &self.histories {
+            let is_expired = history.newest_time().is_some_and(|time| time <= cutoff)
+                && history.bases().iter().all(|base| base.label.is_some());
+            let is_old = |base: &&Backup| written_at(base).is_some_and(|written| written <= cutoff);
+
+            if Some(history.cluster()) != current && is_replaced && is_expired {
+                history.remove_before(LogIndex::MAX)?;
+                remove_file(&self.files, history.directory())?;
+            } else if let Some(oldest_needed) = history.bases().iter().rfind(is_old) {
+                history.remove_before(oldest_needed.info.index)?;
+            }
+        }
+        Ok(())
+    }
+}

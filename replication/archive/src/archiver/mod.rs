@@ -1,0 +1,484 @@
+//! Follows a cluster's log, and writes it to an archive: [`Archiver`].
+
+mod schedule;
+mod tail;
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fmt, mem};
+
+use hovercraft_admin::BoxFuture;
+use hovercraft_admin::operator::{Batch, Operator, OperatorError, Transport};
+use hovercraft_core::admin::RefusalReason;
+use hovercraft_core::file_system::Files;
+use hovercraft_core::{ClusterId, Instant, LogIndex};
+use hovercraft_storage::backups::Backup;
+use r2p2::Address;
+
+use self::schedule::Schedule;
+use self::tail::Tail;
+use crate::segment::RECORDS_LEN_MAX;
+use crate::{Archive, ArchiveError, History, Signer};
+
+/// Time limit of one search for the leader. The entries in memory wait that long for their segment.
+const SEARCH_TIME: Duration = Duration::from_secs(1);
+/// Pause while a node loads entries from its disk.
+const LOADING_PAUSE: Duration = Duration::from_millis(2);
+
+/// The intervals and sizes of an [`Archiver`]. Only tests and the simulator shorten them.
+#[derive(Clone, Copy, Debug)]
+pub struct ArchiverConfig {
+    /// Pause between queries while the archive is up to date.
+    pub poll_interval: Duration,
+    /// Maximum time for which a fetched entry stays in memory only.
+    pub segment_interval: Duration,
+    /// Size in bytes at which a segment is written earlier; at most 16 MiB.
+    pub segment_bytes: usize,
+    /// A base is due when the entries since the last one span this time.
+    pub base_interval: Duration,
+    /// A base is due when the entries since the last one exceed both its size and this many bytes.
+    pub base_bytes_min: u64,
+    /// Pause after the first failed base. It doubles with each further failure.
+    pub base_backoff: Duration,
+    /// Time without a usable leader after which the archiver fails, so that its supervisor notices.
+    pub outage_max: Duration,
+}
+
+impl Default for ArchiverConfig {
+    fn default() -> Self {
+        Self {
+            poll_interval: Duration::from_millis(100),
+            segment_interval: Duration::from_secs(5),
+            segment_bytes: RECORDS_LEN_MAX,
+            base_interval: Duration::from_secs(24 * 3600),
+            base_bytes_min: 1 << 30,
+            base_backoff: Duration::from_secs(30),
+            outage_max: Duration::from_secs(60),
+        }
+    }
+}
+
+/// The reason why an archiver cannot continue.
+#[derive(Debug, thiserror::Error)]
+pub enum ArchiverError {
+    /// The cluster does not answer, has no leader, or refuses.
+    #[error(transparent)]
+    Operator(#[from] OperatorError),
+    /// The archive cannot be read or written.
+    #[error(transparent)]
+    Archive(#[from] ArchiveError),
+    /// The leader has not executed entries that the archive has.
+    #[error(
+        "the archive ends with entry {archived}, but the leader has executed only {executed}. If the nodes were \
+         returned to an earlier state, archive into a new directory"
+    )]
+    LeaderBehind {
+        /// The last entry in the archive.
+        archived: LogIndex,
+        /// The last entry that the leader has executed.
+        executed: LogIndex,
+    },
+    /// The cluster has another entry at the end of the archive.
+    #[error("the cluster's log differs from the archive at entry {0}; archive into a new directory")]
+    OtherHistory(LogIndex),
+}
+
+impl ArchiverError {
+    /// Whether an election, a restart or a key rotation can cause this error.
+    fn is_transient(&self) -> bool {
+        match self {
+            Self::Operator(OperatorError::Refused(refusal)) => refusal.reason != RefusalReason::Unsupported,
+            Self::Operator(OperatorError::Socket(_)) | Self::Archive(_) | Self::OtherHistory(_) => false,
+            Self::Operator(_) | Self::LeaderBehind { .. } => true,
+        }
+    }
+}
+
+/// The progress of an [`Archiver`]. The counters start at 0 in each process.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct Status {
+    /// The cluster that is being archived, once it has answered.
+    pub cluster: Option<ClusterId>,
+    /// Index of the last entry that is no longer only in memory.
+    pub archived: LogIndex,
+    /// Time since the last moment up to which everything that the leader had executed can be
+    /// recovered. It stays low while the cluster is idle, and grows while there is no usable base. At
+    /// first it counts from the start of the archiver.
+    pub age: Duration,
+    /// Number of times that the nodes no longer had the next entry.
+    pub gaps: u64,
+    /// Number of bases that were written.
+    pub bases: u64,
+    /// Number of bases that have failed.
+    pub base_failures: u64,
+    /// Bytes of entries that were written.
+    pub bytes: u64,
+}
+
+/// Copies every entry that a cluster executes into an archive.
+///
+/// The driver locks the directory and calls [`step`](Self::step) in a loop. Whenever
+/// [`start_base`](Self::start_base) says so, it takes a backup through a [`Staging`](crate::Staging) area,
+/// concurrently and with another operator. Otherwise a base that takes longer than the nodes keep their
+/// logs would always be followed by a gap.
+pub struct Archiver {
+    files: Files,
+    directory: PathBuf,
+    signer: Box<dyn Signer>,
+    config: ArchiverConfig,
+    members: Option<Members>,
+    following: Option<Following>,
+    is_taking_base: bool,
+    /// Time of the first of the latest consecutive failures.
+    failing_since: Option<Instant>,
+    /// The moment from which [`Status::age`] counts.
+    recoverable_at: Instant,
+    status: Status,
+}
+
+/// The `requests` addresses of the members.
+#[derive(Debug)]
+struct Members {
+    leader: Address,
+    others: Vec<Address>,
+}
+
+/// The state for one uninterrupted run of entries.
+#[derive(Debug)]
+struct Following {
+    tail: Tail,
+    schedule: Schedule,
+    /// When the oldest entry that is only in memory was fetched.
+    unwritten_since: Option<Instant>,
+    /// A moment whose entries are not all fetched yet. A steady lag would never reach the newest one.
+    goal: Option<Moment>,
+    /// The latest moment whose entries are all fetched.
+    fetched_at: Option<Instant>,
+    is_announced: bool,
+}
+
+/// How far the leader had executed its log at some time.
+#[derive(Clone, Copy, Debug)]
+struct Moment {
+    at: Instant,
+    executed: LogIndex,
+}
+
+impl Archiver {
+    /// Creates an archiver for `directory`. `now` is the time on the clock of its operator.
+    pub fn new(now: Instant, files: &Files, directory: &Path, signer: Box<dyn Signer>, config: ArchiverConfig) -> Self {
+        Self {
+            files: Arc::clone(files),
+            directory: directory.to_owned(),
+            signer,
+            config: ArchiverConfig { segment_bytes: config.segment_bytes.min(RECORDS_LEN_MAX), ..config },
+            members: None,
+            following: None,
+            is_taking_base: false,
+            failing_since: None,
+            recoverable_at: now,
+            status: Status::default(),
+        }
+    }
+
+    /// Returns the progress as of `now`.
+    pub fn status(&self, now: Instant) -> Status {
+        let tail = self.following.as_ref().map(|following| &following.tail);
+        Status {
+            cluster: tail.map(Tail::cluster),
+            archived: tail.map_or(self.status.archived, Tail::written),
+            age: now.since(self.recoverable_at),
+            ..self.status
+        }
+    }
+
+    /// Fetches one batch of entries, writes a segment if one is due, and pauses if there is nothing to
+    /// do. It takes a few seconds at most.
+    ///
+    /// # Errors
+    /// A lasting failure. The fetched entries are written first, if possible.
+    pub fn step<'a>(
+        &'a mut self,
+        operator: &'a mut Operator<dyn Transport>,
+    ) -> BoxFuture<'a, Result<(), ArchiverError>> {
+        Box::pin(async move {
+            let started = operator.now();
+            let pause = match self.poll(operator).await {
+                Ok(pause) => {
+                    if self.failing_since.take().is_some() {
+                        tracing::info!("the leader answers again");
+                    }
+                    pause
+                }
+                Err(error) => {
+                    if self.failing_since.is_none() && error.is_transient() {
+                        tracing::warn!(%error, "cannot fetch entries; retrying");
+                    }
+                    let failing_for = operator.now().since(*self.failing_since.get_or_insert(started));
+                    if !error.is_transient() || failing_for >= self.config.outage_max {
+                        self.flush()?;
+                        return Err(error);
+                    }
+                    self.config.poll_interval
+                }
+            };
+
+            let unwritten_since = self.following.as_ref().and_then(|following| following.unwritten_since);
+            if unwritten_since.is_none_or(|since| operator.now().since(since) >= self.config.segment_interval) {
+                self.flush()?;
+            }
+            Ok(operator.sleep(pause).await?)
+        })
+    }
+
+    /// Fetches the latest entries if the leader answers, and writes all that are in memory.
+    ///
+    /// # Errors
+    /// The archive cannot be written.
+    pub fn finish<'a>(
+        &'a mut self,
+        operator: &'a mut Operator<dyn Transport>,
+    ) -> BoxFuture<'a, Result<(), ArchiveError>> {
+        Box::pin(async move {
+            if let Err(error) = self.poll(operator).await {
+                tracing::warn!(%error, "cannot fetch the latest entries");
+            }
+            self.flush()
+        })
+    }
+
+    /// Returns whether the driver must start a base now. It then reports the result to
+    /// [`finish_base`](Self::finish_base).
+    pub fn start_base(&mut self, now: Instant) -> bool {
+        if self.is_taking_base || self.failing_since.is_some() {
+            return false;
+        }
+        let Some(Following { schedule, tail, .. }) = &self.following else { return false };
+        let Some(reason) = schedule.reason(now, tail, &self.config) else { return false };
+
+        tracing::info!(reason, "taking a base backup");
+        self.is_taking_base = true;
+        true
+    }
+
+    /// Records the new base, or with `None` that it has failed.
+    pub fn finish_base(&mut self, now: Instant, base: Option<&Backup>) {
+        self.is_taking_base = false;
+        match base {
+            Some(base) => {
+                tracing::info!(file = %base.path.display(), entry = base.info.index, "base backup written");
+                self.status.bases += 1;
+            }
+            None => self.status.base_failures += 1,
+        }
+
+        let Some(Following { schedule, tail, .. }) = &mut self.following else { return };
+        match base.filter(|base| base.cluster == tail.cluster()) {
+            Some(base) => schedule.succeeded(base, tail),
+            None => schedule.failed(now, self.config.base_backoff),
+        }
+    }
+
+    /// Fetches one batch, and returns how long to pause afterwards.
+    async fn poll(&mut self, operator: &mut Operator<dyn Transport>) -> Result<Duration, ArchiverError> {
+        // After an error, the next call looks for the leader again.
+        let mut members = match self.members.take() {
+            Some(members) => members,
+            None => find_members(operator).await?,
+        };
+        if self.following.is_none() {
+            self.start(operator, members.leader, None).await?;
+        }
+        let tail = &self.following.as_ref().expect("it was just started").tail;
+        let cluster = tail.cluster();
+        let fetched = tail.fetched();
+
+        let asked_at = operator.now();
+        let mut batch = ask_leader(operator, members.leader, fetched + 1).await?;
+        if batch.cluster != cluster {
+            self.flush()?;
+            self.following = None;
+            return Ok(Duration::ZERO);
+        }
+        if batch.status.executed < fetched {
+            return Err(ArchiverError::LeaderBehind { archived: fetched, executed: batch.status.executed });
+        }
+
+        let leader_status = batch.status.clone();
+        if batch.status.oldest > fetched + 1 {
+            let Some(other) = ask_others(operator, &mut members.others, cluster, fetched + 1).await else {
+                self.flush()?;
+                self.start(operator, members.leader, Some(cluster)).await?;
+                return Ok(Duration::ZERO);
+            };
+            batch = other;
+        }
+        self.members = Some(members);
+
+        let following = self.following.as_mut().expect("it was just started");
+        following.tail.observe(&leader_status);
+        following.schedule.set_version_since(leader_status.version_since);
+        self.append(asked_at, &batch)?;
+        Ok(self.track(Moment { at: asked_at, executed: leader_status.executed }, &batch))
+    }
+
+    /// Chooses the entry after which to fetch. `compacted` names the cluster whose nodes no longer have
+    /// the entry after its last segment.
+    async fn start(
+        &mut self,
+        operator: &mut Operator<dyn Transport>,
+        leader: Address,
+        compacted: Option<ClusterId>,
+    ) -> Result<(), ArchiverError> {
+        let Batch { cluster, status, .. } = ask_leader(operator, leader, LogIndex::MAX).await?;
+        let term = status.previous_term.ok_or(OperatorError::Unreadable { address: leader })?;
+        let has_gap = compacted == Some(cluster);
+
+        let archive = Archive::list(&self.files, &self.directory).map_err(ArchiveError::from)?;
+        for error in archive.unreadable() {
+            tracing::warn!(error = error.detail(), "ignoring a base backup that cannot be read");
+        }
+        let bases = archive.history(cluster).map_or(&[][..], History::bases);
+        let history = History::list(&self.files, &self.directory, cluster, bases).map_err(ArchiveError::from)?;
+
+        // The oldest base that the leader's log continues gives the longest range. Failing that, another
+        // member may still have the entries after the newest one.
+        let continued = bases.iter().find(|base| base.info.index + 1 >= status.oldest);
+        let base = if has_gap { continued } else { continued.or(bases.last()) };
+        let resumed = if has_gap { None } else { Tail::after_segments(&history)? };
+        let tail = match (resumed, base) {
+            (Some(tail), _) => tail,
+            (None, Some(base)) => Tail::after_base(&history, base, &status),
+            (None, None) => Tail::new(&history, status.executed, term, status.clock),
+        };
+
+        match self.following.as_ref().filter(|_| has_gap) {
+            Some(before) => {
+                let first = before.tail.fetched() + 1;
+                tracing::warn!(first, last = tail.fetched(), "gap in the archive: no node has these entries any more");
+                self.status.gaps += 1;
+            }
+            None => tracing::info!(%cluster, first = tail.fetched() + 1, "archiving"),
+        }
+        let schedule = Schedule::new(&history, tail.fetched());
+        self.following = Some(Following {
+            tail,
+            schedule,
+            unwritten_since: None,
+            goal: None,
+            fetched_at: None,
+            is_announced: false,
+        });
+        Ok(())
+    }
+
+    fn append(&mut self, now: Instant, batch: &Batch) -> Result<(), ArchiverError> {
+        let tail = &self.following().tail;
+        if batch.status.previous_term.is_some_and(|term| term != tail.term()) {
+            return Err(ArchiverError::OtherHistory(tail.fetched()));
+        }
+
+        for record in &batch.records {
+            let segment_bytes = self.config.segment_bytes;
+            let tail = &self.following().tail;
+            // A search by time relies on segments within which the time never decreases.
+            if tail.unwritten_len() >= segment_bytes || tail.sets_clock_back(record) {
+                self.flush()?;
+            }
+
+            let following = self.following();
+            following.tail.push(record, &batch.status);
+            following.unwritten_since.get_or_insert(now);
+        }
+        Ok(())
+    }
+
+    /// Notes how current the fetched entries are, and returns how long to pause.
+    fn track(&mut self, latest: Moment, batch: &Batch) -> Duration {
+        let following = self.following();
+        let fetched = following.tail.fetched();
+        if let Some(reached) = following.goal.take_if(|goal| goal.executed <= fetched) {
+            following.fetched_at = Some(reached.at);
+        }
+        if latest.executed <= fetched {
+            following.fetched_at = Some(latest.at);
+            return self.config.poll_interval;
+        }
+
+        following.goal.get_or_insert(latest);
+        if batch.records.is_empty() { LOADING_PAUSE } else { Duration::ZERO }
+    }
+
+    /// Writes the entries that are only in memory.
+    fn flush(&mut self) -> Result<(), ArchiveError> {
+        let Some(following) = &mut self.following else { return Ok(()) };
+        let len = following.tail.unwritten_len();
+        following.tail.write(&self.files, &*self.signer)?;
+        following.unwritten_since = None;
+        following.schedule.add_bytes(len);
+        self.status.bytes += len as u64;
+        self.status.archived = following.tail.written();
+
+        if let Some(fetched_at) = following.fetched_at.filter(|_| following.schedule.has_base()) {
+            self.recoverable_at = fetched_at;
+            if !mem::replace(&mut following.is_announced, true) {
+                tracing::info!(entry = self.status.archived, "the archive is up to date");
+            }
+        }
+        Ok(())
+    }
+
+    fn following(&mut self) -> &mut Following {
+        self.following.as_mut().expect("entries are fetched only after a start")
+    }
+}
+
+impl fmt::Debug for Archiver {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Archiver")
+            .field("directory", &self.directory)
+            .field("status", &self.status)
+            .finish_non_exhaustive()
+    }
+}
+
+async fn find_members(operator: &mut Operator<dyn Transport>) -> Result<Members, OperatorError> {
+    // A restored cluster may have taken over the addresses.
+    operator.forget_cluster();
+    let report = operator.members(SEARCH_TIME).await?;
+    let (_, leader) = report.leader().ok_or(OperatorError::NoLeader { epoch: report.membership.epoch })?;
+
+    let leader = leader.addresses.requests;
+    let all = report.membership.members.values().map(|member| member.addresses.requests);
+    Ok(Members { leader, others: all.filter(|address| *address != leader).collect() })
+}
+
+/// Only the leader knows whether the archive is up to date.
+async fn ask_leader(
+    operator: &mut Operator<dyn Transport>,
+    leader: Address,
+    first: LogIndex,
+) -> Result<Batch, OperatorError> {
+    let batch = operator.entries(leader, first).await?;
+    if batch.status.is_leader { Ok(batch) } else { Err(OperatorError::NotLeader { address: leader }) }
+}
+
+/// Looks for a member that still has the entry `first`, and moves it to the front of `others`.
+async fn ask_others(
+    operator: &mut Operator<dyn Transport>,
+    others: &mut [Address],
+    cluster: ClusterId,
+    first: LogIndex,
+) -> Option<Batch> {
+    for position in 0..others.len() {
+        if let Ok(batch) = operator.entries(others[position], first).await
+            && batch.cluster == cluster
+            && (batch.status.oldest..=batch.status.executed).contains(&first)
+        {
+            others.swap(0, position);
+            return Some(batch);
+        }
+    }
+    None
+}

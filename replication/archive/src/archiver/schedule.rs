@@ -1,0 +1,98 @@
+//! When an archiver takes a new base: [`Schedule`].
+
+use std::time::Duration;
+
+use hovercraft_core::{Instant, LogIndex, UnixTime};
+use hovercraft_storage::backups::Backup;
+
+use super::ArchiverConfig;
+use super::tail::Tail;
+use crate::History;
+use crate::history::written_at;
+
+/// Upper bound on the backoff after failed bases, as a multiple of the first one.
+const BACKOFF_FACTOR_MAX: u32 = 64;
+
+/// Decides whether the history that is being extended needs a new base.
+#[derive(Debug)]
+pub(super) struct Schedule {
+    /// The newest base, unless a gap separates it from the tail.
+    base: Option<Base>,
+    /// Index of the entry at which the tail started. No gap follows it.
+    start: LogIndex,
+    bytes_since_base: u64,
+    /// The last entry that has changed the version of the service or of the formats.
+    version_since: LogIndex,
+    failures: u32,
+    retry_at: Instant,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Base {
+    index: LogIndex,
+    len: u64,
+    time: UnixTime,
+}
+
+impl Schedule {
+    /// Creates the schedule for a tail that continues `history` after the entry `start`.
+    pub(super) fn new(history: &History, start: LogIndex) -> Self {
+        let newest = history.bases().last().filter(|base| history.reach(base.info.index) >= start);
+        let base = newest.map(|base| Base {
+            index: base.info.index,
+            len: base.info.len,
+            time: written_at(base).unwrap_or(UnixTime::EPOCH),
+        });
+        let bytes_since_base = base.map_or(0, |base| history.bytes_after(base.index));
+        Self { base, start, bytes_since_base, version_since: 0, failures: 0, retry_at: Instant::ZERO }
+    }
+
+    /// Whether a replay from some base reaches the tail.
+    pub(super) fn has_base(&self) -> bool {
+        self.base.is_some()
+    }
+
+    pub(super) fn add_bytes(&mut self, len: usize) {
+        self.bytes_since_base += len as u64;
+    }
+
+    pub(super) fn set_version_since(&mut self, index: LogIndex) {
+        self.version_since = index;
+    }
+
+    /// Returns why a base is due at `now`, if it is.
+    pub(super) fn reason(&self, now: Instant, tail: &Tail, config: &ArchiverConfig) -> Option<&'static str> {
+        if now < self.retry_at {
+            return None;
+        }
+        let Some(base) = self.base else { return Some("the newest entries have no base") };
+
+        if base.index < self.version_since {
+            // Later builds may be unable to load the previous version.
+            Some("the version has changed")
+        } else if self.bytes_since_base > base.len.max(config.base_bytes_min) {
+            Some("the entries since the last base are larger than it")
+        } else if tail.fetched() > base.index && tail.time().since(base.time) >= config.base_interval {
+            Some("the last base is old")
+        } else {
+            None
+        }
+    }
+
+    /// Records a new backup. It does not count if it precedes the tail, as a resumed one may.
+    pub(super) fn succeeded(&mut self, backup: &Backup, tail: &Tail) {
+        self.failures = 0;
+        if backup.info.index >= self.start {
+            // The clock of this machine may be behind the cluster's.
+            let time = written_at(backup).unwrap_or(UnixTime::EPOCH).max(tail.time());
+            self.base = Some(Base { index: backup.info.index, len: backup.info.len, time });
+            self.bytes_since_base = 0;
+        }
+    }
+
+    /// Backs off, because each attempt costs the leader a snapshot.
+    pub(super) fn failed(&mut self, now: Instant, first_backoff: Duration) {
+        self.retry_at = now + first_backoff * 2u32.saturating_pow(self.failures).min(BACKOFF_FACTOR_MAX);
+        self.failures = self.failures.saturating_add(1);
+    }
+}

@@ -1,0 +1,139 @@
+//! The end of the history that an archiver extends: [`Tail`].
+
+use std::collections::VecDeque;
+use std::path::PathBuf;
+
+use hovercraft_core::admin::{ConfirmedHash, LogStatus};
+use hovercraft_core::file_system::Files;
+use hovercraft_core::log::clock::LogClock;
+use hovercraft_core::log::entry::Entry;
+use hovercraft_core::service::AgreedClock;
+use hovercraft_core::storage::StoredRecord;
+use hovercraft_core::{ClusterId, Instant, LogIndex, Term, UnixTime};
+use hovercraft_storage::backups::Backup;
+
+use crate::segment::{Header, SegmentFile};
+use crate::{ArchiveError, History, Signer, Unsigned};
+
+/// Maximum number of hashes that wait for their entries. Further ones are dropped, because each hash
+/// also covers the replies to all earlier entries.
+const HASHES_MAX: usize = 4096;
+
+/// The last fetched entry, and the entries that are not in a segment yet.
+#[derive(Debug)]
+pub(super) struct Tail {
+    directory: PathBuf,
+    /// The header of the next segment. Without records, its `last` is `first - 1`.
+    header: Header,
+    /// Term of the last fetched entry.
+    term: Term,
+    records: Vec<u8>,
+    hashes: VecDeque<ConfirmedHash>,
+}
+
+impl Tail {
+    /// Continues after the last segment of `history`. Returns `None` if there is none.
+    pub(super) fn after_segments(history: &History) -> Result<Option<Self>, ArchiveError> {
+        let Some(file) = history.last_segment() else { return Ok(None) };
+        // An archiver with an operator's key could not verify the signature.
+        let segment = history.read(file, &Unsigned)?;
+        Ok(Some(Self::new(history, file.last, segment.term_at(file.last), segment.header().clock)))
+    }
+
+    /// Continues after `base`. `status` is the leader's.
+    pub(super) fn after_base(history: &History, base: &Backup, status: &LogStatus) -> Self {
+        // The present floor of the clock would hide the times of older entries.
+        let floor = history.newest_time_of_entries().unwrap_or(UnixTime::EPOCH);
+        let clock = LogClock::new(AgreedClock { floor, ..status.clock.agreed() }, Instant::ZERO);
+        Self::new(history, base.info.index, base.info.term, clock)
+    }
+
+    /// Continues after the entry with this index and term.
+    pub(super) fn new(history: &History, index: LogIndex, term: Term, clock: LogClock) -> Self {
+        let cluster = history.cluster().0;
+        let header = Header { cluster, first: index + 1, last: index, previous_term: term, clock, ..Header::default() };
+        Self { directory: history.directory().to_owned(), header, term, records: Vec::new(), hashes: VecDeque::new() }
+    }
+
+    pub(super) fn cluster(&self) -> ClusterId {
+        ClusterId(self.header.cluster)
+    }
+
+    /// Index of the last fetched entry.
+    pub(super) fn fetched(&self) -> LogIndex {
+        self.header.last
+    }
+
+    /// Index of the entry before those that are only in memory.
+    pub(super) fn written(&self) -> LogIndex {
+        self.header.first - 1
+    }
+
+    pub(super) fn term(&self) -> Term {
+        self.term
+    }
+
+    /// The time of day of the last fetched entry.
+    pub(super) fn time(&self) -> UnixTime {
+        self.header.last_time()
+    }
+
+    /// Size in bytes of the entries that are only in memory.
+    pub(super) fn unwritten_len(&self) -> usize {
+        self.records.len()
+    }
+
+    /// Takes what the next segments need from the leader's status.
+    pub(super) fn observe(&mut self, status: &LogStatus) {
+        self.header.revoked.clone_from(&status.revoked);
+
+        let newest = self.hashes.back().map_or(self.written(), ConfirmedHash::index);
+        if self.hashes.len() < HASHES_MAX {
+            self.hashes.extend(status.hash.filter(|hash| hash.index() > newest));
+        }
+    }
+
+    /// Whether `record`, the next entry, sets the time of day back.
+    pub(super) fn sets_clock_back(&self, record: &StoredRecord) -> bool {
+        self.clock_after(record).now() < self.time()
+    }
+
+    /// Appends the next entry. `status` came with it.
+    pub(super) fn push(&mut self, record: &StoredRecord, status: &LogStatus) {
+        self.header.last += 1;
+        self.header.clock = self.clock_after(record);
+        self.term = record.term;
+        if self.records.is_empty() {
+            self.header.first_time_ns = self.time().as_nanos();
+        }
+        if let Some(parts) = status.skips.get(&self.header.last) {
+            self.header.skips.insert(self.header.last, *parts);
+        }
+
+        self.records.extend_from_slice(&record.head());
+        self.records.extend_from_slice(&record.body);
+    }
+
+    /// Writes the entries in memory as a segment, if there are any.
+    pub(super) fn write(&mut self, files: &Files, signer: &dyn Signer) -> Result<(), ArchiveError> {
+        if self.records.is_empty() {
+            return Ok(());
+        }
+        let covered = self.hashes.partition_point(|hash| hash.index() <= self.header.last);
+        self.header.hashes = self.hashes.range(..covered).copied().collect();
+        SegmentFile::write(files, &self.directory, &self.header, &self.records, signer)?;
+
+        self.hashes.drain(..covered);
+        self.records.clear();
+        self.header.skips.clear();
+        self.header.first = self.header.last + 1;
+        self.header.previous_term = self.term;
+        Ok(())
+    }
+
+    fn clock_after(&self, record: &StoredRecord) -> LogClock {
+        // An entry of a later release is archived all the same.
+        let clock = self.header.clock;
+        Entry::parse(&record.entry).map_or(clock, |entry| clock.after(&entry, &record.body))
+    }
+}

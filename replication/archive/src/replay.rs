@@ -1,0 +1,349 @@
+//! Executes archived entries without a cluster: [`Replay`].
+
+use std::collections::VecDeque;
+use std::ops::ControlFlow;
+use std::path::{Path, PathBuf};
+
+use hovercraft_core::admin::ConfirmedHash;
+use hovercraft_core::applier::{Applier, Committed, Effect, Part, Work};
+use hovercraft_core::log::LogRecord;
+use hovercraft_core::log::clock::LogClock;
+use hovercraft_core::log::entry::EntryKind;
+use hovercraft_core::node::SnapshotMeta;
+use hovercraft_core::service::{Reply, Versions};
+use hovercraft_core::snapshot::{Opened, SnapshotInfo, SnapshotStore, SnapshotStoreEvent, SnapshotWanted};
+use hovercraft_core::storage::StorageError;
+use hovercraft_core::table::{EngineFiles, Store, peek_tables};
+use hovercraft_core::{Instant, LogIndex, Membership, Settings, Skip, UnixTime};
+
+use crate::segment::Segment;
+use crate::{ArchiveError, History, Target, Verifier};
+
+/// Number of entries that the service sees ahead, so that it can pipeline them or prefetch their rows.
+const LOOK_AHEAD: usize = 64;
+/// Bytes of changes to tables after which they move from memory to the disk.
+const CHECKPOINT_BYTES: u64 = 32 << 20;
+
+/// Opens the files in which a replay keeps its tables. Each call must return the same files, which
+/// are initially empty.
+pub type TableFiles<'a> = dyn Fn() -> Box<dyn EngineFiles> + 'a;
+
+/// An operation, or an entry without a request, that a replay has executed.
+#[derive(Debug)]
+pub struct Executed<'a> {
+    /// The operation.
+    pub operation: &'a Committed,
+    /// The time of day of its entry.
+    pub time: UnixTime,
+    /// What the execution did. Only this tells a write from its retransmission.
+    pub effect: Effect,
+    /// The reply. It is meaningful only for the effects `Wrote`, `Refused` and `Skipped`.
+    pub reply: &'a Reply,
+}
+
+/// Watches a [`Replay`].
+pub trait Observer {
+    /// Called for each operation, in log order.
+    fn executed(&mut self, _: &Executed<'_>) {}
+
+    /// Called every few entries with the last executed one. A break ends the replay with
+    /// [`ArchiveError::Interrupted`].
+    fn progress(&mut self, _: LogIndex) -> ControlFlow<()> {
+        ControlFlow::Continue(())
+    }
+}
+
+impl Observer for () {}
+
+/// A copy of a service that starts from a backup and executes later entries. It sends nothing.
+#[derive(Debug)]
+pub struct Replay {
+    applier: Applier,
+    versions: Versions,
+    /// The index, term and membership of the last executed entry. Other fields are those of the base.
+    meta: SnapshotMeta,
+    clock: LogClock,
+    /// The file from which the last executed entry came.
+    source: PathBuf,
+    base_index: LogIndex,
+    verified: Option<LogIndex>,
+    /// The applier's table growth at the last checkpoint.
+    saved_growth: u64,
+}
+
+impl Replay {
+    /// Loads `backup`, read from the file `path`, into a new `applier`. Without `tables`, all tables
+    /// stay in memory.
+    ///
+    /// # Errors
+    /// The backup is damaged, or this build cannot load it.
+    pub fn load(
+        mut applier: Applier,
+        versions: Versions,
+        path: &Path,
+        mut backup: Opened,
+        tables: Option<&TableFiles<'_>>,
+    ) -> Result<Self, ArchiveError> {
+        let meta = SnapshotMeta::parse(&backup.meta).ok_or_else(|| ArchiveError::Format(path.to_owned()))?;
+        versions.check(&meta.settings.service).map_err(ArchiveError::Incompatible)?;
+
+        // No WAL owns these tables, so any id will do.
+        let open_store = |tables: &TableFiles<'_>| Store::open(tables(), 0);
+        match tables {
+            Some(tables) if peek_tables(&mut backup)? => {
+                let wanted = SnapshotWanted { index: meta.index, term: meta.term, meta: backup.meta };
+                let checkpoint = open_store(tables)?.restore(&wanted, &mut backup.state)?;
+                // A store finds restored tables when it is opened, as at the first start of a node.
+                applier = applier.with_store(open_store(tables)?);
+                applier.resume(&checkpoint)?;
+            }
+            Some(tables) => {
+                applier = applier.with_store(open_store(tables)?);
+                applier.restore(&mut backup.state)?;
+            }
+            None => applier.restore(&mut backup.state)?,
+        }
+        if applier.applied() != meta.index || meta.index != backup.info.index {
+            let detail = "its state and its metadata are of different entries".to_owned();
+            return Err(ArchiveError::Damaged { path: path.to_owned(), detail });
+        }
+
+        let clock = LogClock::new(applier.apply_report().clock, meta.log_time);
+        let base_index = meta.index;
+        Ok(Self {
+            applier,
+            versions,
+            meta,
+            clock,
+            source: path.to_owned(),
+            base_index,
+            verified: None,
+            saved_growth: 0,
+        })
+    }
+
+    /// Index of the last executed entry.
+    pub fn index(&self) -> LogIndex {
+        self.meta.index
+    }
+
+    /// The time of day of the last executed entry.
+    pub fn time(&self) -> UnixTime {
+        self.clock.now()
+    }
+
+    /// Index of the last archived hash that the state has matched, if any.
+    pub fn verified(&self) -> Option<LogIndex> {
+        self.verified
+    }
+
+    /// Index of the last entry at which the state is known to have been the cluster's.
+    pub fn last_confirmed(&self) -> LogIndex {
+        self.verified.unwrap_or(self.base_index)
+    }
+
+    /// The applier with the state after [`index`](Self::index).
+    pub fn applier(&self) -> &Applier {
+        &self.applier
+    }
+
+    /// Ends the replay, and returns its applier.
+    pub fn into_applier(self) -> Applier {
+        self.applier
+    }
+
+    /// Executes the entries of `history` up to `target`, and compares each hash that it passes.
+    ///
+    /// # Errors
+    /// The target cannot be reached. The state must not be saved then.
+    pub fn run(
+        &mut self,
+        history: &History,
+        target: Target,
+        verifier: &dyn Verifier,
+        observer: &mut dyn Observer,
+    ) -> Result<(), ArchiveError> {
+        if is_after(target, self.index(), self.time()) {
+            return Err(ArchiveError::NoBase);
+        }
+
+        let mut files = history.segments_after(self.index());
+        while target != Target::Entry(self.index()) {
+            let Some(file) = files.next().filter(|file| file.first <= self.index() + 1) else {
+                return match target {
+                    _ if self.index() < history.last() => Err(history.gap_after(self.index())),
+                    Target::Time(time) if time == self.time() => Ok(()),
+                    _ => Err(history.after_end()),
+                };
+            };
+            if file.last <= self.index() {
+                continue;
+            }
+
+            let segment = history.read(file, verifier)?;
+            for overlapping in files.clone().take_while(|later| later.first <= file.last) {
+                segment.check_overlap(&history.read(overlapping, verifier)?)?;
+            }
+            self.execute_segment(&segment, target, observer)?;
+            if self.index() < file.last {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// Writes the state to `store` as the snapshot that a node would have taken at this entry.
+    ///
+    /// # Errors
+    /// The disk or the service fails.
+    pub fn save(&self, store: &mut dyn SnapshotStore) -> Result<SnapshotInfo, StorageError> {
+        let SnapshotWanted { index, term, meta } = self.snapshot_wanted();
+        let saved = store.put(index, term, &meta, Box::new(self.applier.freeze()));
+        self.check_tables()?;
+        saved
+    }
+
+    fn execute_segment(
+        &mut self,
+        segment: &Segment,
+        target: Target,
+        observer: &mut dyn Observer,
+    ) -> Result<(), ArchiveError> {
+        if segment.term_at(self.index()) != self.meta.term {
+            let one = segment.path().to_owned();
+            return Err(ArchiveError::Conflict { one, other: self.source.clone(), index: self.index() });
+        }
+        segment.path().clone_into(&mut self.source);
+
+        let records = segment.records_from(self.index() + 1);
+        let mut clock = self.clock;
+        let beyond_target = (self.index() + 1..).zip(records).position(|(index, record)| {
+            clock = clock.after(&record.entry, &record.body);
+            is_after(target, index, clock.now())
+        });
+
+        for records in records[..beyond_target.unwrap_or(records.len())].chunks(LOOK_AHEAD) {
+            self.execute_records(segment, records, observer)?;
+            self.checkpoint_if_due()?;
+            if observer.progress(self.index()).is_break() {
+                return Err(ArchiveError::Interrupted);
+            }
+        }
+        Ok(())
+    }
+
+    /// Executes the next entries, which are `records` of `segment`.
+    fn execute_records(
+        &mut self,
+        segment: &Segment,
+        records: &[LogRecord],
+        observer: &mut dyn Observer,
+    ) -> Result<(), ArchiveError> {
+        let header = segment.header();
+        let hash_at = |index| header.hashes.binary_search_by_key(&index, ConfirmedHash::index).ok();
+
+        let mut queue = VecDeque::with_capacity(records.len());
+        for (index, LogRecord { entry, body, .. }) in (self.index() + 1..).zip(records.iter().cloned()) {
+            queue.extend(header.skips.get(&index).map(|bits| Work::Skip(index, Skip::from_bits(*bits))));
+            let received = Instant::ZERO;
+            queue.push_back(Work::Apply(Committed { index, entry, body, received, replayed: true, part: Part::WHOLE }));
+            queue.extend(hash_at(index).map(|_| Work::Digest));
+        }
+
+        self.applier.prefetch(&queue);
+        loop {
+            self.applier.look_ahead(&queue);
+            match queue.pop_front() {
+                Some(Work::Apply(mut committed)) => {
+                    if self.apply(&mut committed, observer)? {
+                        self.meta.index = committed.index;
+                        self.meta.term = segment.term_at(committed.index);
+                    } else {
+                        queue.push_front(Work::Apply(committed));
+                    }
+                }
+                Some(work) => _ = self.applier.handle(work, &mut |_, _| {}).expect("only an entry halts the service"),
+                None => return Ok(()),
+            }
+
+            if let Some(digest) = self.applier.take_digest() {
+                self.check_tables()?;
+                let archived = hash_at(digest.index).map(|position| header.hashes[position]);
+                if !archived.is_some_and(|hash| hash.matches(digest, self.versions.version())) {
+                    return Err(ArchiveError::HashMismatch { path: self.source.clone(), index: digest.index });
+                }
+                self.verified = Some(digest.index);
+            }
+        }
+    }
+
+    /// Executes some operations of an entry. Returns whether the entry is complete.
+    fn apply(&mut self, committed: &mut Committed, observer: &mut dyn Observer) -> Result<bool, ArchiveError> {
+        match committed.entry.kind {
+            EntryKind::Settings => {
+                let next = Settings::parse(&committed.body).expect("the segment has checked its records");
+                let active = self.applier.settings().service_version();
+                self.versions.check_change(active, &next.service).map_err(ArchiveError::Incompatible)?;
+            }
+            EntryKind::Membership => {
+                self.meta.membership = Membership::parse(&committed.body).expect("the segment has checked its records");
+            }
+            _ => {}
+        }
+
+        let clock = self.clock.after(&committed.entry, &committed.body);
+        let time = clock.now();
+        let mut observe = |applier: &mut Applier, operation: &Committed, effect| {
+            observer.executed(&Executed { operation, time, effect, reply: applier.last_reply() });
+            true
+        };
+        match self.applier.apply(committed, &mut |_, _| {}, &mut observe) {
+            Ok(is_complete) => {
+                self.clock = clock;
+                Ok(is_complete)
+            }
+            Err(panic) => {
+                self.check_tables()?;
+                Err(ArchiveError::Panic { index: panic.index, message: panic.message.into() })
+            }
+        }
+    }
+
+    fn checkpoint_if_due(&mut self) -> Result<(), StorageError> {
+        let growth = self.applier.apply_report().table_growth;
+        if let Some(store) = self.applier.store().filter(|_| growth >= self.saved_growth + CHECKPOINT_BYTES) {
+            let saved = self.applier.freeze().save(store, &self.snapshot_wanted())?;
+            if let SnapshotStoreEvent::NotSaved(Some(error)) = saved {
+                return Err(error);
+            }
+            self.saved_growth = growth;
+        }
+        Ok(())
+    }
+
+    /// Reports a failed read of a table, which otherwise looks like a panic of the service.
+    fn check_tables(&self) -> Result<(), StorageError> {
+        self.applier.store().map_or(Ok(()), |store| store.check())
+    }
+
+    fn snapshot_wanted(&self) -> SnapshotWanted {
+        let meta = SnapshotMeta {
+            known_in: self.meta.known_in.max(self.meta.term),
+            log_time: self.clock.log_time(),
+            settings: self.applier.settings().clone(),
+            // A restore drops them anyway.
+            sessionless: Vec::new(),
+            membership: self.meta.membership.clone(),
+            ..self.meta
+        };
+        SnapshotWanted { index: meta.index, term: meta.term, meta: meta.emit() }
+    }
+}
+
+/// Whether the entry with this index and time of day comes after `target`.
+fn is_after(target: Target, index: LogIndex, time: UnixTime) -> bool {
+    match target {
+        Target::Entry(last) => index > last,
+        Target::Time(last) => time > last,
+    }
+}

@@ -1,0 +1,265 @@
+//! The files with log entries. Numbers are in network byte order.
+//!
+//! | Bytes | Contents |
+//! |---|---|
+//! | 8, 2 | [`MAGIC`] and [`VERSION`] |
+//! | 4, n | length and bytes of the [`Header`], as protobuf |
+//! | any | the [records](StoredRecord) |
+//! | 4 | CRC-32 of all preceding bytes |
+//! | 32 | [`Signature`] of all preceding bytes |
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::{Path, PathBuf};
+
+use bytes::{Buf, BufMut, Bytes};
+use hovercraft_core::admin::ConfirmedHash;
+use hovercraft_core::file_system::{Access, Files};
+use hovercraft_core::log::LogRecord;
+use hovercraft_core::log::clock::LogClock;
+use hovercraft_core::storage::{StorageError, StoredRecord, io_error_at};
+use hovercraft_core::{ClusterId, Instant, LogIndex, Term, UnixTime};
+use hovercraft_storage::Safety;
+use hovercraft_storage::directory::create_directory;
+use hovercraft_storage::space::check_reserve;
+use prost::Message as _;
+
+use crate::{ArchiveError, Signature, Signer, Verifier};
+
+const MAGIC: &[u8; 8] = b"hcraftlg";
+const VERSION: u16 = 1;
+const PREFIX_LEN: usize = MAGIC.len() + 2 + 4;
+const SUFFIX: &str = ".log";
+/// Name of the segment that is being written.
+const UNFINISHED: &str = ".part";
+
+/// Size of the records, in bytes, at which a segment is full. The last record may exceed it.
+pub(crate) const RECORDS_LEN_MAX: usize = 16 << 20;
+const HEADER_LEN_MAX: usize = 1 << 20;
+const FILE_LEN_MAX: usize = HEADER_LEN_MAX + RECORDS_LEN_MAX + StoredRecord::LEN_MAX + 1024;
+
+/// What a segment says about its records.
+#[derive(Clone, PartialEq, prost::Message)]
+pub(crate) struct Header {
+    #[prost(fixed64, tag = "1")]
+    pub(crate) cluster: u64,
+    #[prost(uint64, tag = "2")]
+    pub(crate) first: LogIndex,
+    #[prost(uint64, tag = "3")]
+    pub(crate) last: LogIndex,
+    /// Term of the entry before `first`.
+    #[prost(uint64, tag = "4")]
+    pub(crate) previous_term: Term,
+    /// Time of the first entry. Times never decrease within a segment.
+    ///
+    /// The times in headers only guide a search. They are estimates if the archiver started on older
+    /// entries, so a replay decides by the clock in the replicated state.
+    #[prost(uint64, tag = "5")]
+    pub(crate) first_time_ns: u64,
+    /// The clock after the last entry.
+    #[prost(message, required, tag = "6")]
+    pub(crate) clock: LogClock,
+    /// Hashes of the state after some of the entries, in log order.
+    #[prost(message, repeated, tag = "7")]
+    pub(crate) hashes: Vec<ConfirmedHash>,
+    /// See [`LogStatus::skips`](hovercraft_core::admin::LogStatus::skips).
+    #[prost(btree_map = "uint64, uint64", tag = "8")]
+    pub(crate) skips: BTreeMap<LogIndex, u64>,
+    /// The client keys that were revoked when the segment was written.
+    #[prost(fixed32, repeated, tag = "9")]
+    pub(crate) revoked: Vec<u32>,
+}
+
+impl Header {
+    pub(crate) fn first_time(&self) -> UnixTime {
+        UnixTime::from_nanos(self.first_time_ns)
+    }
+
+    pub(crate) fn last_time(&self) -> UnixTime {
+        self.clock.now()
+    }
+}
+
+/// A segment as its name describes it.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) struct SegmentFile {
+    pub(crate) first: LogIndex,
+    pub(crate) last: LogIndex,
+    pub(crate) path: PathBuf,
+}
+
+impl SegmentFile {
+    /// Returns `None` if `name` is not that of a segment.
+    pub(crate) fn named(directory: &Path, name: &str) -> Option<Self> {
+        let (first, last) = name.strip_suffix(SUFFIX)?.split_once('-')?;
+        let file = Self { first: first.parse().ok()?, last: last.parse().ok()?, path: directory.join(name) };
+        Some(file).filter(|file| (1..=file.last).contains(&file.first) && file.last < LogIndex::MAX)
+    }
+
+    /// Writes a segment into `directory`, which it creates if necessary. After a crash, the segment
+    /// is either complete or absent.
+    pub(crate) fn write(
+        files: &Files,
+        directory: &Path,
+        header: &Header,
+        records: &[u8],
+        signer: &dyn Signer,
+    ) -> Result<(), ArchiveError> {
+        let mut bytes = Vec::with_capacity(header.encoded_len() + records.len() + 64);
+        bytes.put_slice(MAGIC);
+        bytes.put_u16(VERSION);
+        bytes.put_u32(header.encoded_len() as u32);
+        header.encode(&mut bytes).expect("a vector grows as needed");
+        bytes.put_slice(records);
+        bytes.put_u32(crc32fast::hash(&bytes));
+        bytes.extend(signer.sign_segment(&bytes)?);
+
+        if files.kind(directory).is_none() {
+            create_directory(files, directory, Safety::Synced)?;
+        }
+        check_reserve(files, directory, bytes.len() as u64)?;
+
+        let unfinished = directory.join(UNFINISHED);
+        let path = directory.join(format!("{:020}-{:020}{SUFFIX}", header.first, header.last));
+        let write = || {
+            let file = files.open(&unfinished, Access::Replace)?;
+            file.write_all_at(&bytes, 0)?;
+            file.sync_all()?;
+            files.rename(&unfinished, &path)
+        };
+        if let Err(error) = write() {
+            _ = files.remove(&unfinished);
+            return Err(io_error_at(&path, error).into());
+        }
+        Ok(files.sync_directory(directory)?)
+    }
+
+    /// Reads only the header, without checking it. Returns `None` if that fails.
+    pub(crate) fn peek(&self, files: &Files) -> Option<Header> {
+        let file = files.open(&self.path, Access::Read).ok()?;
+        let mut prefix = [0; PREFIX_LEN];
+        file.read_exact_at(&mut prefix, 0).ok()?;
+
+        let mut header = vec![0; self.header_len(&prefix).ok()?];
+        file.read_exact_at(&mut header, PREFIX_LEN as u64).ok()?;
+        Header::decode(&header[..]).ok()
+    }
+
+    /// Returns the length of the file in bytes, or 0 if it cannot be opened.
+    pub(crate) fn len(&self, files: &Files) -> u64 {
+        files.open(&self.path, Access::Read).and_then(|file| file.size()).unwrap_or(0)
+    }
+
+    /// Reads and checks the whole segment, which must belong to `cluster`.
+    pub(crate) fn read(
+        &self,
+        files: &Files,
+        cluster: ClusterId,
+        verifier: &dyn Verifier,
+    ) -> Result<Segment, ArchiveError> {
+        let read = || {
+            let file = files.open(&self.path, Access::Read)?;
+            // A longer file fails its checksum.
+            let mut bytes = vec![0; file.size()?.min(FILE_LEN_MAX as u64) as usize];
+            file.read_exact_at(&mut bytes, 0)?;
+            io::Result::Ok(Bytes::from(bytes))
+        };
+        let bytes = read().map_err(|error| io_error_at(&self.path, error))?;
+        self.parse(&bytes, cluster, verifier)
+    }
+
+    pub(crate) fn parse(
+        &self,
+        bytes: &Bytes,
+        cluster: ClusterId,
+        verifier: &dyn Verifier,
+    ) -> Result<Segment, ArchiveError> {
+        let header_len = self.header_len(bytes)?;
+        let truncated = || self.damaged("it is truncated");
+        let (signed, signature) = bytes.split_last_chunk::<{ size_of::<Signature>() }>().ok_or_else(truncated)?;
+        let (contents, checksum) = signed.split_last_chunk().ok_or_else(truncated)?;
+        if crc32fast::hash(contents) != u32::from_be_bytes(*checksum) {
+            return Err(self.damaged("it does not match its checksum"));
+        }
+        if !verifier.accepts_segment(signed, signature) {
+            return Err(ArchiveError::Unsigned(self.path.clone()));
+        }
+
+        let header = contents.get(PREFIX_LEN..PREFIX_LEN + header_len).ok_or_else(truncated)?;
+        let header = Header::decode(header).map_err(|_| self.damaged("its header cannot be decoded"))?;
+        if header.cluster != cluster.0 {
+            return Err(ArchiveError::Foreign { path: self.path.clone(), found: ClusterId(header.cluster) });
+        }
+        if header.first != self.first || header.last != self.last {
+            return Err(self.damaged(format!("it contains entries {} to {}", header.first, header.last)));
+        }
+
+        let mut rest = bytes.slice(PREFIX_LEN + header_len..contents.len());
+        let mut records = Vec::new();
+        for index in self.first..=self.last {
+            let record = StoredRecord::parse(&mut rest).ok_or_else(truncated)?;
+            let invalid = |error: StorageError| self.damaged(error.detail());
+            records.push(LogRecord::of_stored(Instant::ZERO, index, record).map_err(invalid)?);
+        }
+        if rest.has_remaining() {
+            return Err(self.damaged("it has data after its last entry"));
+        }
+        Ok(Segment { path: self.path.clone(), header, records })
+    }
+
+    fn header_len(&self, mut prefix: &[u8]) -> Result<usize, ArchiveError> {
+        if prefix.len() < PREFIX_LEN || !prefix.starts_with(MAGIC) {
+            return Err(self.damaged("it does not start like a segment"));
+        }
+        prefix.advance(MAGIC.len());
+        if prefix.get_u16() != VERSION {
+            return Err(ArchiveError::Format(self.path.clone()));
+        }
+        Ok((prefix.get_u32() as usize).min(HEADER_LEN_MAX))
+    }
+
+    fn damaged(&self, detail: impl Into<String>) -> ArchiveError {
+        ArchiveError::Damaged { path: self.path.clone(), detail: detail.into() }
+    }
+}
+
+/// The checked contents of a segment.
+#[derive(Debug)]
+pub(crate) struct Segment {
+    path: PathBuf,
+    header: Header,
+    records: Vec<LogRecord>,
+}
+
+impl Segment {
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
+    }
+
+    pub(crate) fn header(&self) -> &Header {
+        &self.header
+    }
+
+    /// Returns the records from `index` on, which must not precede the segment.
+    pub(crate) fn records_from(&self, index: LogIndex) -> &[LogRecord] {
+        self.records.get((index - self.header.first) as usize..).unwrap_or_default()
+    }
+
+    /// Returns the term of an entry in the segment, or of the entry before it.
+    pub(crate) fn term_at(&self, index: LogIndex) -> Term {
+        if index < self.header.first { self.header.previous_term } else { self.records_from(index)[0].term }
+    }
+
+    /// Compares the entries that a segment with the same or a later start shares with this one.
+    pub(crate) fn check_overlap(&self, later: &Self) -> Result<(), ArchiveError> {
+        let first = later.header.first;
+        match self.records_from(first).iter().zip(&later.records).position(|(one, other)| one != other) {
+            Some(position) => Err(ArchiveError::Conflict {
+                one: self.path.clone(),
+                other: later.path.clone(),
+                index: first + position as u64,
+            }),
+            None => Ok(()),
+        }
+    }
+}

@@ -1,0 +1,91 @@
+//! Adds a backup to a directory in one step: [`Staging`].
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use hovercraft_core::UnixTime;
+use hovercraft_core::file_system::Files;
+use hovercraft_core::node::service_of_snapshot;
+use hovercraft_core::snapshot::{SnapshotInfo, SnapshotStore as _};
+use hovercraft_core::storage::{StorageError, io_error_at};
+use hovercraft_storage::backups::Backup;
+use hovercraft_storage::directory::{names_in, remove_file};
+use hovercraft_storage::snapshot_store::{FileSnapshotStore, RECEIVING, file_name};
+
+use crate::{ArchiveError, Signer};
+
+const STAGING: &str = ".staging";
+
+/// A hidden subdirectory in which a backup gets its label and its signatures. Without it, a crash
+/// could leave an unsigned backup that looks forged.
+#[derive(Debug)]
+pub struct Staging {
+    files: Files,
+    destination: PathBuf,
+    path: PathBuf,
+    store: FileSnapshotStore,
+}
+
+impl Staging {
+    /// Prepares a new backup in `destination`, whose lock the caller holds. It resumes a snapshot that
+    /// an earlier process has partly received.
+    ///
+    /// # Errors
+    /// The directory cannot be created or cleared.
+    pub fn open(files: &Files, destination: &Path) -> Result<Self, StorageError> {
+        let path = destination.join(STAGING);
+        for name in names_in(files, &path)?.iter().filter(|name| *name != RECEIVING) {
+            remove_file(files, &path.join(name))?;
+        }
+
+        let store = FileSnapshotStore::open_backups(files, &path, true)?;
+        Ok(Self { files: Arc::clone(files), destination: destination.to_owned(), path, store })
+    }
+
+    /// Deletes any unfinished backup in `destination`, whose lock the caller holds.
+    ///
+    /// # Errors
+    /// A file cannot be deleted.
+    pub fn discard(files: &Files, destination: &Path) -> Result<(), StorageError> {
+        remove_file(files, &destination.join(STAGING))
+    }
+
+    /// The store that receives the snapshot.
+    pub fn store(&mut self) -> &mut FileSnapshotStore {
+        &mut self.store
+    }
+
+    /// Labels the stored snapshot `info` as written at `now`, signs it, and moves it to the destination.
+    ///
+    /// # Errors
+    /// A file cannot be written or signed.
+    pub fn publish(mut self, info: &SnapshotInfo, now: UnixTime, signer: &dyn Signer) -> Result<Backup, ArchiveError> {
+        let files = &self.files;
+        let snapshot = file_name(info);
+        let published = self.destination.join(&snapshot);
+
+        // A file that is already there never changes.
+        if files.kind(&published).is_none() {
+            let staged = self.path.join(&snapshot);
+            let service = self.store.open(info.id)?.and_then(|opened| service_of_snapshot(&opened.meta));
+            let service = service.ok_or_else(|| ArchiveError::Format(staged.clone()))?;
+            Backup::open(files, &staged)?.write_label(files, service.name(), now.as_nanos() / 1000)?;
+            signer.sign_backup(&self.path, info)?;
+
+            for name in names_in(files, &self.path)?.iter().filter(|name| **name != snapshot) {
+                self.move_out(name)?;
+            }
+            files.sync_directory(&self.destination)?;
+            self.move_out(&snapshot)?;
+            files.sync_directory(&self.destination)?;
+        }
+
+        remove_file(files, &self.path)?;
+        Ok(Backup::open(files, &published)?)
+    }
+
+    fn move_out(&self, name: &str) -> Result<(), StorageError> {
+        let to = self.destination.join(name);
+        self.files.rename(&self.path.join(name), &to).map_err(|error| io_error_at(&to, error))
+    }
+}

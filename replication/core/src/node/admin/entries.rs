@@ -1,0 +1,93 @@
+//! Serves executed entries to an archiver (protocol.md §7.21).
+//!
+//! The node keeps no state for it. So a slow or dead archiver costs nothing, and finds its entries
+//! compacted if it returns too late.
+
+use bytes::Bytes;
+
+use crate::admin::{AdminReply, Entries, EntriesReport, LogStatus, RefusalReason};
+use crate::config::{Mode, NodeConfig};
+use crate::consensus::Consensus;
+use crate::id::{ClusterId, LogIndex};
+use crate::log::clock::LogClock;
+use crate::node::requests::execution::Execution;
+use crate::service::AgreedClock;
+use crate::snapshot::CHUNK_LEN;
+use crate::storage::StoredRecord;
+
+/// The parts of a node that answer [`Entries`].
+pub(crate) struct EntrySource<'a> {
+    pub(crate) config: &'a NodeConfig,
+    pub(crate) raft: &'a Consensus,
+    pub(crate) execution: &'a Execution,
+    pub(crate) cluster: ClusterId,
+    pub(crate) clock: AgreedClock,
+}
+
+impl EntrySource<'_> {
+    /// Returns the report, or the refusal to send instead.
+    pub(crate) fn report(&self, query: Entries) -> Result<EntriesReport, AdminReply> {
+        if self.config.mode == Mode::Unreplicated {
+            return Err(AdminReply::refused(RefusalReason::Unsupported, "an unreplicated node has no log to archive"));
+        }
+
+        // After a restore or a recovery, the state belongs to the replaced cluster until the first
+        // settings of the new one are executed.
+        let log = self.raft.log();
+        let executed = self.execution.applied();
+        let is_of_cluster = self.cluster.is_complete() && log.settings_at(executed).cluster == self.cluster;
+        if !is_of_cluster || !self.clock.is_set() || log.term_at(executed).is_none() {
+            return Err(AdminReply::refused(RefusalReason::Busy, "this node is still catching up"));
+        }
+
+        // Only execution shows whether an entry has to be skipped.
+        let end = if mutated!(ArchiveOfUnexecuted) { log.last() } else { executed };
+        let last = query.last.map_or(end, |last| last.min(end));
+        let status = if query.last.is_none() { Some(self.status(query.first, end)) } else { None };
+        Ok(EntriesReport { cluster: self.cluster.0, piece: self.piece(query, last), status })
+    }
+
+    fn status(&self, first: LogIndex, executed: LogIndex) -> LogStatus {
+        let log = self.raft.log();
+        let settings = self.raft.committed_settings();
+        let skips = settings.skipped.range(first..).map(|(index, skip)| (*index, skip.to_bits()));
+
+        LogStatus {
+            is_leader: self.raft.is_leader(),
+            oldest: log.oldest(),
+            executed,
+            previous_term: log.term_at(first.saturating_sub(1).min(executed)),
+            clock: LogClock::new(self.clock, log.time_at(executed)),
+            version_since: log.settings_at(executed).version_since,
+            hash: self.execution.divergence().confirmed_hash().map(Into::into),
+            skips: skips.take_while(|(index, _)| *index <= executed).collect(),
+            revoked: settings.revoked.clone(),
+        }
+    }
+
+    fn piece(&self, query: Entries, last: LogIndex) -> Bytes {
+        let log = self.raft.log();
+        // Reads of the WAL for this node and its followers come first.
+        let is_wal_free = !log.has_wishes();
+        let records =
+            (query.first..=last).map_while(|index| if is_wal_free { log.read(index) } else { log.get(index) });
+
+        let mut piece = Vec::with_capacity(CHUNK_LEN);
+        let mut to_skip = usize::try_from(query.offset).unwrap_or(usize::MAX);
+        for (position, record) in records.enumerate() {
+            if position == 1 && to_skip as u64 > Entries::DISTANCE_MAX {
+                break;
+            }
+            if let Some(rest) = to_skip.checked_sub(StoredRecord::HEAD_LEN + record.body.len()) {
+                to_skip = rest;
+                continue;
+            }
+
+            StoredRecord::from(record).write_piece(std::mem::take(&mut to_skip), CHUNK_LEN, &mut piece);
+            if piece.len() == CHUNK_LEN {
+                break;
+            }
+        }
+        piece.into()
+    }
+}
