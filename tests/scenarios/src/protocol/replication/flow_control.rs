@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_core::message::PIECE_LEN;
+use hovercraft_core::message::{Message, PIECE_LEN};
 use hovercraft_core::service::BoxError;
 use hovercraft_core::{Class, Context, Mode, QueryContext, Reply, StateMachine};
 use lab::Scenario;
@@ -160,6 +160,41 @@ fn gaps_in_entries_from_the_journal_cost_only_the_lost_appends() {
     let sent = s.counters(leader).appends_unicast - before;
     println!("{took:?}, {sent} Appends");
     assert!(s.last(far) >= goal && sent < 1600, "at {} of {goal} after {sent} Appends", s.last(far));
+}
+
+/// §7.2 [the wait for one gap counts as a round trip, and each lost repair stalls the follower for
+/// up to 2 s]. The swarm found this with seed 429794034620.
+///
+/// The follower needs about 2 s for the entries that it has missed. Appends keep arriving all that
+/// time, so the leader's retransmission timer never expires.
+#[test]
+fn a_gap_that_stayed_open_does_not_delay_the_repair_of_the_next_one() {
+    let (mut s, [leader, _, away]) = cluster(0, |_| {});
+    let start = s.last(leader);
+    miss(&mut s, away, 2000, 1000, Duration::ZERO);
+    s.network_mut().set_config(NetworkConfig {
+        bandwidth: Some(10_000_000),
+        in_order: true,
+        ..NetworkConfig::default()
+    });
+
+    let first_gap = start + 200;
+    let second_gap = start + 500;
+    let [first_loss, second_loss] = [first_gap, second_gap].map(|index| {
+        s.lose("append").to(away).which(move |flight| {
+            matches!(flight.message(), Some(Message::Append(append)) if append.prev < index && index <= append.last())
+        })
+    });
+    s.run_for(1000 * MS);
+    assert_eq!(s.last(away), first_gap - 1);
+
+    s.stop(&first_loss);
+    s.run_for(150 * MS);
+    assert_eq!(s.last(away), second_gap - 1);
+
+    s.stop(&second_loss);
+    s.run_for(150 * MS);
+    assert!(s.last(away) >= second_gap, "the follower is still at {}", s.last(away));
 }
 
 /// Narrows all links to 20 Mbit/s, and runs light load until the node `id` has all entries so far.

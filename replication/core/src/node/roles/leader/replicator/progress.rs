@@ -502,6 +502,7 @@ impl Progress {
             return;
         }
 
+        self.timer.note_retransmission();
         if repaired == self.matched {
             self.start_waiting(now);
         }

@@ -48,7 +48,7 @@ impl RetransmitTimer {
         &self.round_trip
     }
 
-    /// Whether the entry that is being timed had to be sent again.
+    /// Whether entries had to be retransmitted during the current sample.
     pub(super) fn has_retransmitted(&self) -> bool {
         self.sample.is_some_and(|sample| sample.was_retransmitted)
     }
@@ -71,11 +71,19 @@ impl RetransmitTimer {
 
     /// Restarts the expired timer with a longer timeout, for a retransmission.
     pub(super) fn back_off(&mut self, now: Instant) {
+        self.note_retransmission();
+        let wait = self.round_trip.timed_out(self.wait);
+        self.start(now, wait);
+    }
+
+    /// Keeps the current sample out of the round-trip estimate (Karn's algorithm).
+    ///
+    /// Acknowledgements are cumulative, so the sample also includes the wait for any earlier entry
+    /// that was lost. Counting that wait would delay the next repair, and so lengthen the next sample.
+    pub(super) fn note_retransmission(&mut self) {
         if let Some(sample) = &mut self.sample {
             sample.was_retransmitted = true;
         }
-        let wait = self.round_trip.timed_out(self.wait);
-        self.start(now, wait);
     }
 
     /// Times the acknowledgement of the entry at `index`, unless an earlier one is being timed.
