@@ -31,6 +31,25 @@ macro_rules! mutated {
     };
 }
 
+/// Expands to the required items of a `Service` whose requests do nothing, for tests that need only
+/// its state or its callbacks.
+#[cfg(test)]
+macro_rules! unit_requests {
+    () => {
+        type Request = ();
+        type Reply = ();
+        type Event = ();
+
+        fn classify((): &()) -> crate::Class {
+            crate::Class::Write
+        }
+
+        fn apply(&mut self, (): (), _: &mut crate::Context<'_>) {}
+
+        fn query(&self, (): (), _: &crate::QueryContext) {}
+    };
+}
+
 pub mod admin;
 pub mod applier;
 pub mod backup;

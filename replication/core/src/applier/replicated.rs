@@ -794,17 +794,7 @@ mod tests {
     struct Greeter;
 
     impl Service for Greeter {
-        type Request = ();
-        type Reply = ();
-        type Event = ();
-
-        fn classify((): &()) -> Class {
-            Class::Write
-        }
-
-        fn apply(&mut self, (): (), _: &mut Context<'_>) {}
-
-        fn query(&self, (): (), _: &QueryContext) {}
+        unit_requests!();
 
         fn session_opened(&mut self, client: ClientId, context: &mut Context<'_>) {
             context.send(client, &());
@@ -863,17 +853,7 @@ mod tests {
     }
 
     impl Service for Seats {
-        type Request = ();
-        type Reply = ();
-        type Event = ();
-
-        fn classify((): &()) -> Class {
-            Class::Write
-        }
-
-        fn apply(&mut self, (): (), _: &mut Context<'_>) {}
-
-        fn query(&self, (): (), _: &QueryContext) {}
+        unit_requests!();
     }
 
     fn with_seats(seats: impl IntoIterator<Item = u32>) -> Replicated {

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use uuid::Uuid;
 
 use crate::service::audit::{Mistake, audited};
-use crate::service::{Class, Context, Message, QueryContext, Service, StateMachine, Typed};
+use crate::service::{Message, Service, StateMachine, Typed};
 use crate::table::Table;
 
 #[derive(Serialize, Deserialize)]
@@ -26,15 +26,7 @@ struct Shop<K, V> {
 }
 
 impl<K: Message + Ord, V: Message> Service for Shop<K, V> {
-    type Request = ();
-    type Reply = ();
-    type Event = ();
-
-    fn classify((): &()) -> Class {
-        Class::Write
-    }
-    fn apply(&mut self, (): (), _: &mut Context<'_>) {}
-    fn query(&self, (): (), _: &QueryContext) {}
+    unit_requests!();
 }
 
 fn refusal<K: Message + Ord>() -> Option<String> {

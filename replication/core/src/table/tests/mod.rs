@@ -136,17 +136,7 @@ struct Holder {
 }
 
 impl Service for Holder {
-    type Request = ();
-    type Reply = ();
-    type Event = ();
-
-    fn classify((): &()) -> Class {
-        Class::Write
-    }
-
-    fn apply(&mut self, (): (), _: &mut Context<'_>) {}
-
-    fn query(&self, (): (), _: &QueryContext) {}
+    unit_requests!();
 }
 
 /// The parts of a durable node that concern tables.
