@@ -51,14 +51,14 @@ impl<M: StateMachine> Testable<Bytewise> for M {
 /// The compiler infers `Kind`. To name the harness of a [`StateMachine`], write `Harness<M, Bytewise>`.
 ///
 /// # Panics
-/// Every method that runs the service passes its panics on, so the test fails with the original message
+/// Every method that runs the service propagates its panics, so the test fails with the original message
 /// and location. That includes a panic in `query`, which a node would turn into an error.
 ///
 /// Like the simulator, the harness also panics if a failed [transaction](crate::Context::transaction)
 /// has changed a field that is not rolled back, or if a key of a table sorts differently from its `Ord`.
 pub struct Harness<S, Kind = Valuewise> {
     replica: Replica,
-    /// The session behind `call`, once that has been used.
+    /// The default session, which is opened on first use.
     session: Option<Session>,
     service: PhantomData<fn() -> (S, Kind)>,
 }
@@ -158,10 +158,9 @@ impl<S: Testable<Kind>, Kind> Harness<S, Kind> {
     }
 
     /// Lets time pass. Each timer that becomes due fires at exactly its time, including those that other
-    /// timers set. The wall clock moves along.
+    /// timers set. The wall clock advances too.
     ///
-    /// A timer that is set for a time that has already come fires a nanosecond later, here or before the
-    /// next call.
+    /// A timer that is already due when it is set fires a nanosecond later, here or before the next call.
     ///
     /// # Panics
     /// If 100,000 timers in a row each set such a timer, because that chain probably never ends.
@@ -188,7 +187,7 @@ impl<S: Testable<Kind>, Kind> Harness<S, Kind> {
     /// Sets the wall clock forward or back. As on a node, that does not affect timers.
     ///
     /// # Panics
-    /// If `time`, less the time that has passed in the test, is not between 1970 and 2262.
+    /// If `time`, minus the time that has passed in the test, is not between 1970 and 2262.
     pub fn set_wall_clock(&mut self, time: UnixTime) {
         self.replica.set_wall_clock(time);
     }
@@ -214,9 +213,9 @@ impl<S: Testable<Kind>, Kind> Harness<S, Kind> {
 
     /// Replaces the cluster with one that is restored from `backup`, as `cluster restore` does.
     ///
-    /// All later writes are lost, and a new [`Timeline`](crate::service::Timeline) begins. Every session
+    /// All later writes are lost, and a new [`Timeline`](crate::service::Timeline) starts. Every session
     /// ends, and those in the backup end with [`SessionEnd::Evicted`]. [`now`](Self::now) continues from
-    /// the backup, while the wall clock stays. Tokens keep rising.
+    /// the backup, but the wall clock does not go back. Tokens keep increasing.
     ///
     /// # Panics
     /// As for [`restart`](Self::restart).
@@ -251,7 +250,7 @@ impl<S: Testable<Kind>, Kind> Harness<S, Kind> {
         self.replica.change_settings(|settings| settings.timeline = settings.timeline.with_lease_wait_s(seconds));
     }
 
-    /// Changes the setting `seed`, so that later calls get other [seeds](crate::QueryContext::seed).
+    /// Changes the `seed` setting, so that later calls get different [seeds](crate::QueryContext::seed).
     pub fn set_seed(&mut self, seed: u64) {
         self.replica.change_settings(|settings| settings.seed = seed);
     }

@@ -1,6 +1,6 @@
 //! Unit tests of a service, without threads, sockets or a clock.
 //!
-//! A [`Harness`] runs one copy of the service, with the code by which a node executes its log. The
+//! A [`Harness`] runs one copy of the service, with the same code that executes the log on a node. The
 //! test makes the calls, and decides when time passes:
 //!
 //! ```

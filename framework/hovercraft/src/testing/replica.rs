@@ -27,12 +27,12 @@ const NODE: NodeId = NodeId(1);
 /// The wall clock of a new harness: 2030-01-01T00:00:00Z.
 const START: UnixTime = UnixTime::from_nanos(1_893_456_000_000_000_000);
 
-/// Tokens start at the date of their timeline, in microseconds. The wall clock of a test may stand
-/// still or go back, so timelines get dates of their own, this far apart.
-const TIMELINE_DISTANCE: Duration = Duration::from_secs(3600);
+/// Tokens start at the date of their timeline, in microseconds. The wall clock of a test may stop
+/// or go back, so timelines get synthetic dates, this far apart.
+const TIMELINE_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// Limit on timers in a row that set a timer for a time that has already come. Each takes only a
-/// nanosecond, so an endless chain would keep `advance` from returning.
+/// Maximum length of a chain of timers that each set an overdue timer. Each takes only a nanosecond,
+/// so an endless chain would keep `advance` from returning.
 const OVERDUE_ROUNDS_MAX: u32 = 100_000;
 
 /// The session of a client of a [`Harness`](super::Harness).
@@ -53,11 +53,15 @@ impl Session {
 
 /// The state of a [`Harness`](super::Harness) at one moment, to [restore](super::Harness::restore) later.
 #[derive(Clone)]
-pub struct Backup(Vec<u8>);
+pub struct Backup {
+    snapshot: Vec<u8>,
+    /// See [`Replica::overdue`]. A snapshot does not tell such a timer from one that is not due yet.
+    overdue: Option<Instant>,
+}
 
 impl fmt::Debug for Backup {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Backup").field("len", &self.0.len()).finish()
+        f.debug_struct("Backup").field("len", &self.snapshot.len()).finish_non_exhaustive()
     }
 }
 
@@ -71,12 +75,12 @@ struct Received {
 pub(super) struct Replica {
     new_service: Box<dyn Fn() -> Box<dyn Machine>>,
     applier: Applier,
-    /// Number of timelines that have begun.
+    /// Number of timelines that have started.
     timelines: u32,
     /// The wall clock at log time 0.
     clock_zero: UnixTime,
-    /// Due time of a timer that the last entry has set for a time that had already come. The applier
-    /// moves such a timer one nanosecond ahead, and the next entry must be late enough to fire it.
+    /// Due time of a timer that was already overdue when the last entry set it. The applier moves such
+    /// a timer one nanosecond ahead, and the next entry must be late enough to fire it.
     overdue: Option<Instant>,
     /// The events that the test has not taken yet. `None` stands for one that was too large.
     inboxes: BTreeMap<(ClusterId, ClientId), Vec<Option<Bytes>>>,
@@ -100,7 +104,7 @@ impl Replica {
             overdue: None,
             inboxes: BTreeMap::new(),
         };
-        replica.begin_timeline(settings, START);
+        replica.start_timeline(settings, START);
         replica
     }
 
@@ -139,7 +143,7 @@ impl Replica {
             return;
         }
 
-        let update = SessionUpdate { end: Some(reason), ..update_of(session.id, session.caller.request_head().key) };
+        let update = SessionUpdate { end: Some(reason), ..keep_alive(session.id, session.caller.request_head().key) };
         let body = TickEntry { updates: vec![update], ..TickEntry::default() }.emit();
         self.append(Entry::tick(NODE, body.len(), self.now()), body);
     }
@@ -157,7 +161,7 @@ impl Replica {
         let read_only = self.service().classifier()(version, &body) == Class::Read;
         let is_over_quota = !read_only && self.exceeds_quota() && !self.service().quota_filter()(version, &body);
 
-        // Sequence numbers only have to rise, so the log index serves as one.
+        // Sequence numbers only have to increase, so the log index serves as one.
         let seq = self.next_index();
         let request = RequestHead {
             session: Some(wire::Session { client: session.id.0, seq, first_unacked: seq }),
@@ -194,8 +198,8 @@ impl Replica {
             overdue_rounds = if self.overdue.is_some() { overdue_rounds + 1 } else { 0 };
             assert!(
                 overdue_rounds <= OVERDUE_ROUNDS_MAX,
-                "{OVERDUE_ROUNDS_MAX} timers in a row have each set a timer for a time that had already come; let such a \
-                 chain end, or set its timers for a later time"
+                "{OVERDUE_ROUNDS_MAX} timers in a row have each set a timer that was already due; end the chain, or \
+                 set its timers for a later time"
             );
 
             let time = self.next_timer().map_or(end, |due| due.min(end));
@@ -221,8 +225,12 @@ impl Replica {
         let mut settings = self.applier.settings().clone();
         change(&mut settings);
 
-        let is_valid = [settings.request_max, settings.reply_max].iter().all(|len| (1..=MESSAGE_LEN_MAX).contains(len));
-        assert!(is_valid, "the limit of a request or a reply must be from 1 to {MESSAGE_LEN_MAX} bytes");
+        for (key, len) in [("request_max", settings.request_max), ("reply_max", settings.reply_max)] {
+            assert!(
+                (1..=MESSAGE_LEN_MAX).contains(&len),
+                "`limits.{key}` must be from 1 to {MESSAGE_LEN_MAX} bytes, not {len}"
+            );
+        }
         self.append_settings(&settings);
     }
 
@@ -231,31 +239,34 @@ impl Replica {
         if let Err(error) = Box::new(self.applier.freeze()).write(&mut snapshot) {
             panic!("cannot write a snapshot: {error}");
         }
-        Backup(snapshot)
+        Backup { snapshot, overdue: self.overdue }
     }
 
     pub(super) fn restart(&mut self) {
-        self.load(&self.backup());
+        self.load(&self.backup().snapshot);
     }
 
     pub(super) fn restore(&mut self, backup: &Backup) {
         let wall_clock = self.wall_clock();
-        self.load(backup);
+        self.load(&backup.snapshot);
+
+        // An overdue timer must fire in the new timeline, so no time passes until that has started.
         self.overdue = None;
-        self.begin_timeline(self.applier.settings().clone(), wall_clock);
+        self.start_timeline(self.applier.settings().clone(), wall_clock);
+        self.overdue = self.overdue.or(backup.overdue);
     }
 
     /// Replaces the applier with a new one that has loaded the snapshot.
-    fn load(&mut self, Backup(snapshot): &Backup) {
+    fn load(&mut self, mut snapshot: &[u8]) {
         self.applier = new_applier((self.new_service)());
-        if let Err(error) = self.applier.restore(&mut &snapshot[..]) {
+        if let Err(error) = self.applier.restore(&mut snapshot) {
             panic!("a node could not start from this snapshot: {error}");
         }
     }
 
     /// Appends the first entries of a new cluster.
-    fn begin_timeline(&mut self, mut settings: Settings, wall_clock: UnixTime) {
-        let date = START + TIMELINE_DISTANCE * self.timelines;
+    fn start_timeline(&mut self, mut settings: Settings, wall_clock: UnixTime) {
+        let date = START + TIMELINE_INTERVAL * self.timelines;
         self.timelines += 1;
         settings.cluster = ClusterId::of_origin(1).drawn(self.timelines.into());
         settings.timeline = settings.timeline.next(self.next_index(), self.now(), date);
@@ -299,7 +310,7 @@ impl Replica {
 
         for (client, acknowledged) in newest {
             let Some((_, key)) = self.applier.sessions().owner(client.0) else { continue };
-            let update = SessionUpdate { acknowledged, ..update_of(client, key) };
+            let update = SessionUpdate { acknowledged, ..keep_alive(client, key) };
             let body = TickEntry { updates: vec![update], ..TickEntry::default() }.emit();
             self.execute(Entry::tick(NODE, body.len(), self.now()), body);
         }
@@ -369,7 +380,7 @@ fn new_applier(service: Box<dyn Machine>) -> Applier {
 }
 
 /// Returns a keep-alive for the session `client`, which belongs to the client key `key`.
-fn update_of(client: ClientId, key: u32) -> SessionUpdate {
+fn keep_alive(client: ClientId, key: u32) -> SessionUpdate {
     let address = RequestHead::NONE.client;
     SessionUpdate { client: client.0, key, acknowledged: 0, end: None, address, rid: 0, number: 0 }
 }

@@ -179,6 +179,18 @@ fn a_call_fires_an_overdue_timer_but_not_one_that_is_about_to_be_due() {
 }
 
 #[test]
+fn a_call_fires_a_timer_that_was_overdue_in_the_backup() {
+    let mut probe = Harness::new(Probe::default);
+    probe.call(&Request::SetTimer(1, Duration::ZERO)).unwrap();
+    let backup = probe.backup();
+
+    probe.restore(&backup);
+    assert_eq!(probe.state().fired, []);
+    probe.call(&Request::Look).unwrap();
+    assert_eq!(probe.state().fired, [(1, Instant::from_nanos(1))]);
+}
+
+#[test]
 #[should_panic(expected = "timers in a row")]
 fn an_endless_chain_of_overdue_timers_fails_instead_of_hanging() {
     let mut probe = Harness::new(Probe::default);
