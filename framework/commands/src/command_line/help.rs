@@ -93,7 +93,12 @@ fn render_help(message: &clap::Error, stream: &impl IsTerminal) -> String {
     let text = message.render();
     let has_colours = stream.is_terminal() && std::env::var_os("NO_COLOR").is_none();
     let text = if has_colours { text.ansi().to_string() } else { text.to_string() };
-    output::wrapped(&text, output::terminal_width().min(100))
+    wrap(&text)
+}
+
+/// Wraps help to the width of the terminal, but to at most 100 columns, which are still easy to read.
+pub(super) fn wrap(help: &str) -> String {
+    output::wrapped(help, output::terminal_width().min(100))
 }
 
 /// Points to the right command if the user has looked for it elsewhere, as in `cluster members`, or

@@ -1,4 +1,4 @@
-//! The commands as subcommands of another clap parser, the host's.
+//! The commands as subcommands of an application's own clap parser, called the *host*.
 //!
 //! The host's parser gets a stub for each command, which collects its arguments verbatim. They are
 //! parsed later with the real definition, for two reasons. That definition depends on the services,
@@ -13,9 +13,9 @@ use std::path::Path;
 use clap::error::ErrorKind;
 use clap::{Arg, ArgMatches, value_parser};
 
-use super::all_commands;
+use super::{all_commands, help};
 use crate::definition::{Command, Section};
-use crate::{naming, output};
+use crate::naming;
 
 /// Id of a hidden option that marks a stub. Its default value carries the path of the commands from
 /// the parser to the matches.
@@ -45,7 +45,7 @@ impl Invocation {
     /// Reads the invocation from the matches of the command that contains the stubs.
     ///
     /// # Errors
-    /// There is no subcommand, or it is one of the host's.
+    /// If there is no subcommand, or if it is one of the host's.
     pub fn from_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let Some((name, stub)) = matches.subcommand() else {
             return Err(clap::Error::raw(ErrorKind::MissingSubcommand, "a subcommand is required"));
@@ -109,16 +109,16 @@ pub fn add_stubs(
         let path = Arg::new(PATH).long(PATH).hide(true).help("Internal");
         host = host.subcommand(clap::Command::new(command.name()).about(about).arg(path).defer(expand));
     }
-    host.defer(retire_shadowed_stubs)
+    host.defer(hide_shadowed_stubs)
 }
 
 fn shadow(name: &str) {
     SHADOWED.with_borrow_mut(|names| names.insert(name.to_owned()));
 }
 
-/// Makes way for the subcommands that the host has added after the stubs. Clap cannot remove a
-/// subcommand, so such a stub becomes a hidden one that does nothing.
-fn retire_shadowed_stubs(host: clap::Command) -> clap::Command {
+/// Hides the stubs whose names the host has reused for subcommands that it added later. Clap cannot
+/// remove a subcommand, so such a stub is replaced with an empty, hidden one under another name.
+fn hide_shadowed_stubs(host: clap::Command) -> clap::Command {
     let is_stub = |command: &clap::Command| command.get_arguments().any(|arg| arg.get_id() == PATH);
     let taken: BTreeSet<String> = host
         .get_subcommands()
@@ -148,6 +148,8 @@ pub fn expand_stub(stub: clap::Command, optional: Vec<Command>) -> clap::Command
         Some((path, _)) => path.to_owned(),
         None => path_in(std::env::args_os(), &name),
     };
+
+    // The usage of a command includes its path only if it was built as a subcommand.
     let real = naming::rename_in_help(command.definition(), &path);
     let mut parent = clap::Command::new("parent").bin_name(&path).subcommand(real);
     parent.build();
@@ -160,7 +162,7 @@ pub fn expand_stub(stub: clap::Command, optional: Vec<Command>) -> clap::Command
         .disable_version_flag(ours.contains("--version"))
         .infer_long_args(false)
         .mut_arg(PATH, |arg| arg.default_value(path))
-        .mut_args(|arg| if flags(&arg).any(|flag| ours.contains(&flag)) { unreachable_option(arg) } else { arg });
+        .mut_args(|arg| if flags(&arg).any(|flag| ours.contains(&flag)) { disable_option(arg) } else { arg });
     mirror(stub, real)
 }
 
@@ -197,9 +199,9 @@ fn collect_flags(command: &clap::Command, all: &mut BTreeSet<String>) {
     }
 }
 
-/// Takes all spellings from a global option of the host, so that our option of the same name gets
-/// the value. Clap cannot remove an argument.
-fn unreachable_option(arg: Arg) -> Arg {
+/// Renames a global option of the host and removes its aliases, so that our option of the same name
+/// gets the value. Clap cannot remove an argument.
+fn disable_option(arg: Arg) -> Arg {
     let long = format!("hovercraft-host-{}", arg.get_id());
     arg.long(long).alias(None).short(None).short_alias(None).hide(true)
 }
@@ -211,8 +213,9 @@ fn word_ids() -> impl Iterator<Item = String> {
 /// Makes `stub` accept any arguments. It also gets the help and the subcommands of `real`, because
 /// the host's parser answers `help cluster init` itself.
 fn mirror(stub: clap::Command, real: &mut clap::Command) -> clap::Command {
-    let help = output::wrapped(&real.render_long_help().ansi().to_string(), output::terminal_width().min(100));
+    let help = help::wrap(&real.render_long_help().ansi().to_string());
     let usage = real.render_usage().to_string();
+
     let positional =
         |id: String| Arg::new(id).value_parser(value_parser!(OsString)).hide(true).help("An argument of the command");
     let mut stub = stub
