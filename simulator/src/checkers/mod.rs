@@ -66,6 +66,7 @@
 //! | 7.6 | memberships change one step at a time, and their majorities overlap | [`changes`] |
 //! | 7.6 | an epoch names one membership; nodes announce only committed ones | [`epochs`] |
 //! | 7.7 | a node requests votes only after a majority of pre-votes | [`pre_vote`] |
+//! | 7.21 | a replay of an archive gives the state that the cluster had | [`archived`] |
 //! | 9 | a gateway keeps its limit and refuses nothing that it has admitted | [`admission`] |
 //! | 9 | a router uses live workers within their bound, and never idles with work | [`routing`] |
 //!
@@ -94,6 +95,7 @@
 
 pub mod admission;
 pub mod aggregated;
+pub mod archived;
 pub mod at_most_once;
 pub mod bodies;
 pub mod bundled;
@@ -151,7 +153,7 @@ use hovercraft_core::consensus::Role;
 use hovercraft_core::log::Log;
 use hovercraft_core::log::entry::{Entry, EntryKind, RequestHead};
 use hovercraft_core::message::{Envelope, Message};
-use hovercraft_core::node::StopReason;
+use hovercraft_core::node::{SnapshotMeta, StopReason};
 use hovercraft_core::snapshot::SnapshotStoreWork;
 use hovercraft_core::storage::Identity;
 use hovercraft_core::{
@@ -202,6 +204,9 @@ pub struct Checkers {
     same_reply: same_reply::SameReply,
     aggregated: aggregated::Aggregated,
     numbers: bundled::Numbers,
+    archived: archived::Archived,
+    /// See [`WorldConfig::records_states`](crate::WorldConfig::records_states).
+    records_states: bool,
     /// For each node: the number of timer and session callbacks that its service has had so far,
     /// and the service version in force.
     callbacks: BTreeMap<NodeId, (u64, u32)>,
@@ -249,6 +254,8 @@ impl Checkers {
             same_reply: same_reply::SameReply::default(),
             aggregated: aggregated::Aggregated::default(),
             numbers: bundled::Numbers::default(),
+            archived: archived::Archived::default(),
+            records_states: false,
             callbacks: BTreeMap::new(),
             seen: BTreeMap::new(),
         }
@@ -262,6 +269,11 @@ impl Checkers {
     /// Lets the checkers look into the services of the nodes.
     pub(crate) fn with_probe(self, probe: Probe) -> Self {
         Self { probe, ..self }
+    }
+
+    /// Sets whether the checkers keep the states with which replays of an archive are compared.
+    pub(crate) fn recording_states(self, records_states: bool) -> Self {
+        Self { records_states, ..self }
     }
 
     pub(crate) fn probe(&self) -> Probe {
@@ -296,6 +308,11 @@ impl Checkers {
     /// Returns the checker of snapshots.
     pub(crate) fn snapshots(&self) -> &snapshots::Snapshots {
         &self.snapshots
+    }
+
+    /// Returns the recorded states of this cluster and of those that it has replaced.
+    pub(crate) fn archived(&self) -> &archived::Archived {
+        &self.archived
     }
 
     /// Returns the table that maps each executed operation to its number, which the service sees as
@@ -410,6 +427,7 @@ impl Checkers {
     /// Returns the checkers of the replaced cluster.
     pub(crate) fn restore(&mut self, mut new: Self, cluster: ClusterId, index: LogIndex) -> Self {
         new.stated = self.stated.successor(cluster);
+        new.archived = std::mem::take(&mut self.archived);
         new.verified = verified::Verified::after(index);
         new.session_model = session_model::SessionModel::after(index);
         std::mem::replace(self, new)
@@ -588,6 +606,22 @@ impl Checkers {
         if part.is_last { self.check_hash(id, index, applier) } else { Ok(()) }
     }
 
+    /// Records the state after an operation, if it completes its entry and the world has an archiver.
+    pub(crate) fn record_state(&mut self, node: &Node, operation: &Committed, applier: &mut Applier) {
+        if self.records_states && operation.part.is_last {
+            let term = node.consensus().log().term_at(operation.index);
+            let is_damaged = (self.probe.is_damaged)(applier);
+            self.archived.applied(operation, term, applier, is_damaged);
+        }
+    }
+
+    /// Checks the backup that a replay of the archive of `cluster` has written. It has the metadata
+    /// `meta`, and `applier` has loaded it.
+    pub(crate) fn replayed(&self, cluster: ClusterId, meta: &SnapshotMeta, applier: &mut Applier) -> Result {
+        let is_damaged = (self.probe.is_damaged)(applier);
+        self.archived.loaded(cluster, meta, applier, is_damaged)
+    }
+
     /// Checks the `calls` of the service for an operation that [`applied`](Self::applied) has just
     /// checked.
     pub(crate) fn called(
@@ -648,9 +682,7 @@ impl Checkers {
             self.same_state.damaged(id);
             return Ok(());
         }
-        // If the service has no state hash, compare at least the session tables.
-        let hash = applier.state_hash().unwrap_or_else(|| applier.sessions().hash());
-        self.same_state.applied((id, applier.service().version()), index, hash)
+        self.same_state.applied((id, applier.service().version()), index, same_state::hash_of(applier))
     }
 
     /// Checks a node that answers a read that has no log entry of its own.

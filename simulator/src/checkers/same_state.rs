@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use hovercraft_core::applier::Applier;
 use hovercraft_core::{LogIndex, NodeId};
 
 use super::recent::bound;
@@ -67,6 +68,12 @@ impl SameState {
         let may_differ = may_differ || !self.damaged.is_empty() && self.deferring.contains(&node);
         if may_differ { Ok(()) } else { Err(Violation::StateDistrusted { node, index }) }
     }
+}
+
+/// Returns the hash by which states are compared. If the service has none, it covers at least the
+/// session table.
+pub(super) fn hash_of(applier: &Applier) -> u64 {
+    applier.state_hash().unwrap_or_else(|| applier.sessions().hash())
 }
 
 #[cfg(test)]

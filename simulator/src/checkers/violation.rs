@@ -569,6 +569,9 @@ pub enum Violation {
     /// states.
     #[error("a recipe of operating.md loses no more than it states: {what}")]
     RecipeFails { what: String },
+    /// The archiver has failed or has claimed too much, or a replay gives a wrong state or none.
+    #[error("an archive recovers the states that the cluster had (protocol.md §7.21): {what}")]
+    ArchiveFails { what: String },
     /// A second cluster on the same multicast addresses was affected by the cluster under test.
     #[error("clusters never mix (protocol.md §3.4): in the other cluster, {what}")]
     ClustersMix { what: String },

@@ -41,10 +41,26 @@ pub enum Purpose {
     Backups,
     /// Rolling upgrades.
     Upgrade,
+    /// The thread of an archiver that follows the log.
+    Archiver,
+    /// The thread of an archiver that takes its bases.
+    Bases,
 }
 
+/// Number of terminals in a run without an archiver.
+pub(super) const TERMINALS: usize = Purpose::Archiver as usize;
 /// Number of the values of [`Purpose`].
-pub(super) const TERMINALS: usize = 3;
+pub(super) const TERMINALS_WITH_ARCHIVER: usize = Purpose::Bases as usize + 1;
+
+/// Converts a time of the world to the clock of a command.
+pub(super) fn command_time(world: Instant) -> Instant {
+    Instant::ZERO + world.since(Instant::ZERO) * SPEED
+}
+
+/// Converts a time on the clock of a command to that of the world.
+pub(super) fn world_time(command: Instant) -> Instant {
+    Instant::ZERO + command.since(Instant::ZERO) / SPEED
+}
 
 /// A running command.
 type Command<R> = Pin<Box<dyn Future<Output = R>>>;
@@ -107,7 +123,7 @@ impl<R: 'static> Terminal<R> {
     pub fn poll(&mut self, world: &mut World) -> Option<R> {
         let (Link(shared), command) = self.running.as_mut()?;
         let client = world.clients().of_operator(self.purpose as usize);
-        let now = Instant::ZERO + world.now().since(Instant::ZERO) * SPEED;
+        let now = command_time(world.now());
         if now < shared.borrow().until && !world.clients().has_completions_of(client) {
             return None;
         }

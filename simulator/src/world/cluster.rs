@@ -1,10 +1,8 @@
 //! What an operator does to the cluster as a whole.
 
-use std::sync::Arc;
-
 use hovercraft_admin::start::Startup;
 use hovercraft_core::admin::Applicant;
-use hovercraft_core::applier::{Applier, ApplierConfig};
+use hovercraft_core::applier::Applier;
 use hovercraft_core::node::CommandError;
 use hovercraft_core::snapshot::Opened;
 use hovercraft_core::storage::Identity;
@@ -126,11 +124,7 @@ impl<'a> ClusterMut<'a> {
     /// service) with the loaded state.
     pub fn check_backup(&mut self, from: u16, mut backup: Opened) -> Applier {
         self.cx.tally.count("backups_checked");
-        let program = &self.cx.programs[self.cx.programs.len() - 1];
-        let mut config =
-            ApplierConfig { format: program.versions().own().format(), ..ApplierConfig::new(NodeId(from)) };
-        config.settings.service = Arc::new(program.versions().own().with_version(0));
-        let mut applier = Applier::new(program.make(0), config);
+        let mut applier = self.cx.programs[self.cx.programs.len() - 1].offline_applier(NodeId(from));
 
         let found = match applier.restore(&mut backup.state) {
             Ok(()) => self.cx.checkers[0].loaded_backup(NodeId(from), backup.info.index, &applier),

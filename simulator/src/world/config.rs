@@ -61,6 +61,9 @@ pub struct WorldConfig {
     /// Number of hosts on which operators run commands. On the network they are further clients,
     /// numbered after the others.
     pub operators: usize,
+    /// Whether the checkers keep the state after each entry, to compare the replays of an archive
+    /// with it.
+    pub records_states: bool,
     /// The network.
     pub network: NetworkConfig,
     /// Speed of all disks and snapshot stores. Nodes have a disk only if `node.durable` is set.
@@ -147,6 +150,7 @@ impl WorldConfig {
             clients: 1,
             plain_clients: 0,
             operators: 0,
+            records_states: false,
             network: NetworkConfig::default(),
             disk: DiskConfig::default(),
             storage: StorageConfig::default(),

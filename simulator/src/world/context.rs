@@ -89,6 +89,7 @@ impl Context {
             self.programs.iter().map(|program| (program.versions().version(), program.classifier())).collect();
         Checkers::new(&self.config.node, &self.config.first_identity(1).membership, classifiers)
             .switched(self.config.checks)
+            .recording_states(self.config.records_states)
             // Either all programs of a world record their calls, or none does.
             .with_probe(self.programs[0].probe())
     }

@@ -3,8 +3,9 @@
 use std::fmt;
 use std::sync::Arc;
 
+use hovercraft_core::applier::{Applier, ApplierConfig};
 use hovercraft_core::service::{Machine, Versions};
-use hovercraft_core::{Class, StateMachine};
+use hovercraft_core::{Class, NodeId, StateMachine};
 
 use crate::probe::Probe;
 
@@ -66,6 +67,13 @@ impl Program {
     /// Creates the initial state for the node with this id.
     pub(super) fn make(&self, id: u16) -> Box<dyn Machine> {
         (self.make)(id)
+    }
+
+    /// Creates an applier that belongs to no node, into which a command can load a backup.
+    pub(crate) fn offline_applier(&self, me: NodeId) -> Applier {
+        let mut config = ApplierConfig { format: self.versions.own().format(), ..ApplierConfig::new(me) };
+        config.settings.service = Arc::new(self.versions.own().with_version(0));
+        Applier::new(self.make(0), config)
     }
 
     /// Returns the function that classifies a request as a read or a write, given the service

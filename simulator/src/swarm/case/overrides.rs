@@ -44,6 +44,7 @@ pub(crate) const FEATURES: &[Feature] = &[
     feature("transfers", |o| o.operator.transfers = false),
     feature("restarts", |o| o.operator.restarts = false),
     feature("backups", |o| o.operator.backups = false),
+    feature("archives", |o| o.operator.archives = false),
     feature("rollbacks", |o| o.disks.rollbacks = false),
     feature("late-starts", |o| o.processes.late_starts = false),
     feature("launch-crashes", |o| o.processes.launch_crashes = 0.0),

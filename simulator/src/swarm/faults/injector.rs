@@ -21,6 +21,7 @@ use super::tails::Tail;
 use super::traps::Traps;
 use super::{intruder, lasting, leaps};
 use crate::streams::stream;
+use crate::swarm::operators::archives::Archiving;
 use crate::swarm::operators::backups::Backups;
 use crate::swarm::operators::disk_space::{self, Supervisor};
 use crate::swarm::operators::late_commands::{self, LateCommands};
@@ -72,6 +73,7 @@ pub(crate) struct Injector {
     operator: Operator,
     rollout: Option<Rollout>,
     backups: Backups,
+    archiving: Option<Archiving>,
     /// Nodes that restart when a fault ends.
     down: BTreeMap<FaultId, Vec<u16>>,
     forger: Forger,
@@ -125,6 +127,9 @@ impl Injector {
         if options.security.forgeries {
             injector.forger.listen(world);
         }
+        if options.archives() {
+            injector.archiving.insert(Archiving::random(options.seed)).start(world);
+        }
         injector.end = world.now() + options.schedule.fault_time;
         for fault in options.faults() {
             if fault.id.kind == FaultKind::Outage {
@@ -163,6 +168,7 @@ impl Injector {
             .or_else(|| self.operator.unfinished(world))
             .or_else(|| disk_space::unfinished(world, &self.operator))
             .or_else(|| self.backups.unfinished())
+            .or_else(|| self.archiving.as_ref()?.unfinished(world))
             .or_else(|| self.rollout.as_ref()?.unfinished(world))
             .or_else(|| self.service.unfinished(world))
     }
@@ -174,6 +180,7 @@ impl Injector {
         }
         self.operator.act(world);
         self.backups.act(world);
+        self.archiving.iter_mut().for_each(|archiving| archiving.act(world));
         self.stragglers.act(world);
         self.late_commands.act(world);
         self.traps.act(world, &self.operator);
@@ -450,6 +457,7 @@ impl Injector {
             }
             FaultKind::Restart | FaultKind::PowerLoss => self.operator.enqueue(fault),
             FaultKind::Backup => self.backups.begin(world, rng),
+            FaultKind::ArchiverDown => self.archiving.as_mut()?.disturb(world, rng),
             FaultKind::AggCrash => {
                 (0..world.config().aggregators).for_each(|number| world.aggregator_mut(number).kill())
             }
@@ -482,6 +490,7 @@ impl Injector {
         }
         match id.kind {
             FaultKind::SlowApplications => world.cluster_mut().slow_applications(false),
+            FaultKind::ArchiverDown => self.archiving.iter_mut().for_each(|archiving| archiving.start(world)),
             FaultKind::AggCrash => world.aggregator_mut(0).start(),
             FaultKind::AggPause => world.aggregator_mut(0).resume(),
             FaultKind::AggTwin => world.aggregator_mut(1).kill(),
@@ -553,10 +562,19 @@ impl Injector {
         self.stragglers.heal(world);
         self.traps.heal(world);
         self.service.heal(world);
+        self.archiving.iter_mut().for_each(|archiving| archiving.start(world));
         self.operator.affected = lasting::begin(options, world);
         if !self.operator.affected.is_empty() {
             // The operator may be unable to reach the leader.
             self.backups.interrupt(world);
+            self.finish_archive(world);
+        }
+    }
+
+    /// Stops the archiver for good, and checks its archive.
+    pub(crate) fn finish_archive(&mut self, world: &mut World) {
+        if let Some(archiving) = self.archiving.take() {
+            archiving.finish(world);
         }
     }
 

@@ -5,7 +5,6 @@ use rand::rngs::SmallRng;
 use rand::seq::SliceRandom;
 
 use crate::swarm::options::Options;
-use crate::swarm::terminal::TERMINALS;
 use crate::{Party, World};
 
 /// Draws two sides of a partition that cannot reach each other, or only in one direction. Some
@@ -36,7 +35,7 @@ pub(super) fn sides(options: &Options, hosts: u16, rng: &mut SmallRng, both_ways
 /// Adds the operators' hosts to the blocked pairs of a partition. Each host is cut off like one of
 /// the nodes, or reaches all nodes. So an operator can end up on the side of an isolated leader.
 pub(super) fn with_operators(mut pairs: Vec<(Party, Party)>, world: &World, rng: &mut SmallRng) -> Vec<(Party, Party)> {
-    for operator in (0..TERMINALS).map(|number| Party::Client(world.clients().of_operator(number))) {
+    for operator in (0..world.config().operators).map(|number| Party::Client(world.clients().of_operator(number))) {
         let beside = [None, world.leader(), Some(rng.random_range(1..=world.hosts()))][rng.random_range(0..3)];
         let Some(node) = beside.map(Party::Node) else { continue };
         let place = |party| if party == node { operator } else { party };

@@ -161,6 +161,8 @@ fault_kinds! {
     VoteRot { name: "voterot", every: 3, lasts: 0 },
     /// Another program takes most of the room on a small disk.
     Squeeze { name: "squeeze", every: 2, lasts: 4 },
+    /// The archiver is stopped or killed, its machine loses power, or its disk is full for a while.
+    ArchiverDown { name: "archiverdown", every: 5, lasts: 3 },
 }
 
 /// How often faults of one kind happen, in units of `ScheduleOptions::fault_every`.

@@ -65,7 +65,7 @@ pub(super) use self::sessions::ENOUGH_FOR_ALL_REPLIES;
 
 use self::random::percent;
 use self::schedule::FAULTS_MAX;
-use super::terminal::TERMINALS;
+use super::terminal::{TERMINALS, TERMINALS_WITH_ARCHIVER};
 use crate::WorldConfig;
 use crate::streams::stream;
 
@@ -281,7 +281,8 @@ impl Options {
         let mut config = WorldConfig::new(self.seed, self.cluster.nodes);
         config.collect = true;
         config.may_halt = self.panics();
-        config.operators = TERMINALS;
+        config.operators = if self.archives() { TERMINALS_WITH_ARCHIVER } else { TERMINALS };
+        config.records_states = self.archives();
         config.plain_clients = self.without_sessions();
         config.node.sessionless_clients = !self.names_cluster();
         config.client.needs_cluster = self.names_cluster();
@@ -384,6 +385,7 @@ impl Options {
             FaultKind::Transfer => any(self.operator.transfers),
             FaultKind::Restart => any(self.restarts_nodes()),
             FaultKind::Backup => any(self.backs_up()),
+            FaultKind::ArchiverDown => any(self.archives()),
             // Only a log spreads new addresses, and only clients with a session ask for them.
             FaultKind::Move => any(self.network.moves && self.cluster.is_replicated() && self.clients.plain == 0),
             FaultKind::NoMulticast => any(self.network.multicast_failures && !self.network.unicast),
@@ -462,6 +464,11 @@ impl Options {
     /// Returns whether the operator takes backups. That needs a log.
     pub fn backs_up(&self) -> bool {
         self.operator.backups && self.cluster.is_replicated()
+    }
+
+    /// Returns whether the operator runs an archiver. That needs a log.
+    pub fn archives(&self) -> bool {
+        self.operator.archives && self.cluster.is_replicated()
     }
 
     /// Returns whether the run has a rolling upgrade. That needs a log, and disks or enough nodes
@@ -569,6 +576,7 @@ impl Options {
             ("rollbacks", self.rolls_back()),
             ("restarts", self.restarts_nodes()),
             ("backups", self.backs_up()),
+            ("archives", self.archives()),
             ("late-starts", self.processes.late_starts),
             ("launch-crashes", self.processes.launch_crashes > 0.0),
             ("settings", self.operator.settings),

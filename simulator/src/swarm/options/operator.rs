@@ -22,6 +22,8 @@ pub struct OperatorOptions {
     pub restarts: bool,
     /// Whether the operator takes backups; see [`Options::backs_up`](super::Options::backs_up).
     pub backups: bool,
+    /// Whether the operator runs an archiver; see [`Options::archives`](super::Options::archives).
+    pub archives: bool,
     /// Whether the settings of the cluster change, and the configurations of nodes differ.
     pub settings: bool,
     /// Whether an operator asks nodes for snapshots.
@@ -42,6 +44,7 @@ impl OperatorOptions {
             // A run in which members change has no lasting fault.
             restarts: (members || !has_lasting_fault(draw)) && draw.chance("restarts", 0.2),
             backups: draw.chance("backups", 0.2),
+            archives: draw.chance("operator archive", 0.15),
             settings: draw.chance("settings", 0.25),
             snapshot_commands: draw.chance("snapshot commands", 0.3),
             late_commands: draw.chance("late commands", 0.3),

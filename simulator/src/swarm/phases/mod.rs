@@ -179,6 +179,7 @@ fn run_phases(options: &Options, world: &mut World, workload: &mut Workload, wat
     if !goes_on(world, workload) {
         return None;
     }
+    injector.finish_archive(world);
     end_slow_steps(options, world);
     (1..=world.hosts()).for_each(|id| world.host_mut(id).volume_mut().free_space());
     let mut result = steady_state::meet_again(options, world, workload)

@@ -466,6 +466,7 @@ impl Process {
             digest.into_iter().for_each(|digest| node.handle_digest(now, digest));
             if let (Work::Apply(operation), true) = (&work, checkers.are_on()) {
                 drained.judge(checkers.applied(node, operation, effect, applier));
+                checkers.record_state(node, operation, applier);
                 if let Some(calls) = &calls {
                     drained.judge(checkers.called(node, (operation, effect), calls, applier));
                 }

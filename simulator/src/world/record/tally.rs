@@ -24,6 +24,10 @@ const OPERATOR_COUNTERS: [&str; 7] = [
     "key_steps",
 ];
 
+/// Names of the counters of the archiver and of replays.
+const ARCHIVE_COUNTERS: [&str; 5] =
+    ["archive_bases", "archive_gaps", "archiver_crashes", "archive_replays", "archive_hashes_matched"];
+
 /// Names of the counters for events during the startup of nodes.
 const START_COUNTERS: [&str; 6] = [
     "launches_crashed",
@@ -63,7 +67,8 @@ pub struct Tally {
 impl Tally {
     /// Creates a tally in which the world's own counters are 0, so that every report names them.
     pub(crate) fn new() -> Self {
-        let names = [&OPERATOR_COUNTERS[..], &START_COUNTERS, &RARE_COUNTERS, &PROGRAM_COUNTERS].concat();
+        let names =
+            [&OPERATOR_COUNTERS[..], &ARCHIVE_COUNTERS, &START_COUNTERS, &RARE_COUNTERS, &PROGRAM_COUNTERS].concat();
         Self { totals: names.into_iter().map(|name| (name, 0)).collect() }
     }
 

@@ -37,6 +37,7 @@ use super::ledger::{Audit, Ledger};
 use simulator::checkers::Violation;
 use simulator::recording::RecordingConfig;
 use simulator::streams::stream;
+use simulator::swarm::operators::archives::Archiving;
 use simulator::swarm::operators::backups::is_exempt;
 use simulator::swarm::operators::late_commands::LateCommands;
 use simulator::swarm::options::Draw;
@@ -79,6 +80,8 @@ pub struct Timelines {
     /// Whether the first cluster starts with clocks that are a day ahead, until the operator
     /// corrects them.
     pub begins_ahead: bool,
+    /// Whether one archiver follows all timelines.
+    pub archives: bool,
     /// Share of the datagrams that are lost during the faults. The same share is duplicated, and
     /// the same share is reordered.
     pub loss: f64,
@@ -92,6 +95,7 @@ impl Timelines {
             crashes: draw.chance("restore crashes", 0.7),
             has_remnants: draw.chance("remnants", 0.7),
             begins_ahead: draw.chance("early clocks", 0.4),
+            archives: draw.chance("archived timelines", 0.4),
             loss: draw.share("loss of histories", 0.1),
         })
     }
@@ -116,6 +120,9 @@ impl Timelines {
         // Only a client that relies on its session learns of its end.
         config.client.session_expiry = Some(Duration::from_secs(60));
         config.client.bundle_max = options.clients.bundle_max();
+        if self.archives {
+            Archiving::configure(&mut config);
+        }
         // No node runs before the clocks are set.
         config.launch = Launch::default();
         let mut phase = Phase::new(*self, slot.insert(World::new(config, Ledger::default)), rng);
@@ -126,10 +133,11 @@ impl Timelines {
 
 impl fmt::Display for Timelines {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { recovers, crashes, has_remnants, begins_ahead, loss } = self;
+        let Self { recovers, crashes, has_remnants, begins_ahead, archives, loss } = self;
         write!(
             f,
-            "recoveries {recovers}, crashes {crashes}, remnants {has_remnants}, early clocks {begins_ahead}, loss {:.1}%",
+            "recoveries {recovers}, crashes {crashes}, remnants {has_remnants}, early clocks {begins_ahead}, \
+             archives {archives}, loss {:.1}%",
             loss * 100.0
         )
     }
@@ -179,6 +187,7 @@ struct Phase<'a> {
     late: VecDeque<Recorded>,
     /// Copies of `cluster recover`, which arrive when the survivor is next without a leader.
     late_commands: LateCommands,
+    archiving: Option<Archiving>,
 }
 
 /// The main sequence of the phase, and the load of its clients.
@@ -194,6 +203,7 @@ impl<'a> Phase<'a> {
             }
             false
         });
+        let archiving = if options.archives { Some(Archiving::random(rng.random())) } else { None };
         Self {
             options,
             world,
@@ -209,6 +219,7 @@ impl<'a> Phase<'a> {
             recent,
             late: VecDeque::new(),
             late_commands: LateCommands::default(),
+            archiving,
             rng,
         }
     }
@@ -238,7 +249,11 @@ impl<'a> Phase<'a> {
         for _ in 0..3 {
             self.disturb(100)?;
         }
-        self.settle()
+        self.settle()?;
+        if let Some(archiving) = self.archiving.take() {
+            archiving.finish(self.world);
+        }
+        Ok(())
     }
 
     /// Ends the faults. Waits until the cluster has answered all clients and all its nodes have caught
@@ -252,6 +267,10 @@ impl<'a> Phase<'a> {
         })?;
         self.until("the members do not catch up", |phase| phase.has_caught_up())?;
         self.cluster = self.world.node(self.nodes[0]).map_or(ClusterId::UNKNOWN, Node::cluster);
+        let executed = self.world.node(self.nodes[0]).map_or(0, Node::applied);
+        self.until("the archive does not catch up", |phase| {
+            phase.archiving.as_ref().is_none_or(|archiving| archiving.has_reached(phase.cluster, executed))
+        })?;
         let checked = self.audit.check_replica(self.world.service(self.nodes[0]));
         self.late.clear();
         self.judge(checked)
@@ -276,6 +295,7 @@ impl<'a> Phase<'a> {
             }
             self.submit_writes();
             self.late_commands.act(self.world);
+            self.archiving.iter_mut().for_each(|archiving| archiving.act(self.world));
             if self.rng.random_bool(0.1) {
                 let count = self.rng.random_range(0..=self.late.len());
                 self.late
@@ -370,6 +390,12 @@ impl Phase<'_> {
     }
 
     fn inject(&mut self) {
+        if let Some(archiving) = &mut self.archiving
+            && self.rng.random_bool(0.3)
+        {
+            archiving.disturb(self.world, &mut self.rng);
+        }
+
         let id = self.mostly_leader();
         match self.rng.random_range(0..7) {
             0 => self.world.node_mut(id).kill(),
@@ -389,10 +415,11 @@ impl Phase<'_> {
         }
     }
 
-    /// Ends all partitions, and cancels pending crashes. Starts the cluster's nodes that do not
-    /// run, unless they have stopped by themselves.
+    /// Ends all partitions, and cancels pending crashes. Starts the archiver, and the cluster's
+    /// nodes that do not run, unless they have stopped by themselves.
     fn repair(&mut self) {
         self.world.network_mut().reconnect();
+        self.archiving.iter_mut().for_each(|archiving| archiving.start(self.world));
         for &id in &self.nodes {
             self.world.host_mut(id).spare();
             if self.world.node(id).is_none()

@@ -172,6 +172,8 @@
 //! - §7.10, `recover` arrives late, or while the group has a leader: `disaster_recovery`
 //! - §7.13, a bug of the service damages the state of one replica, or of all: `divergence`
 //! - §7.13, nodes restart with a program that executes the log differently: `replay`
+//! - §7.21, an archiver meets an uncommitted tail, a restore, a skip, an upgrade, a compacted log or a
+//!   clock that was set back: `archives`
 //! - §8, the aggregator dies, restarts, runs twice, returns from an earlier term, or is cut off:
 //!   `aggregator`
 //! - §9, an overload or an outage goes unreported: `overload`

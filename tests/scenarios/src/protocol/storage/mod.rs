@@ -1,5 +1,6 @@
 //! Crashes, snapshots, and disks that are slow, full, damaged or stale.
 
+mod archives;
 mod disks;
 mod durability;
 mod quota;

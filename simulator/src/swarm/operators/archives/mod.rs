@@ -1,0 +1,283 @@
+//! Continuous backup with the real [`Archiver`], while the cluster and the archiver's machine have faults.
+//!
+//! - A replay to any entry or time of a listed range gives the state that the replicas had there.
+//! - Whatever [`Status::age`] has claimed to be recoverable is so, also after a power loss.
+//! - After the faults, the archive catches up.
+
+mod leaders;
+mod process;
+mod replays;
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::Duration;
+
+#[cfg(doc)]
+use hovercraft_archive::Archiver;
+use hovercraft_archive::{Archive, ArchiveError, ArchiverConfig, ArchiverError, History, Status, Target};
+use hovercraft_core::snapshot::Opened;
+use hovercraft_core::{ClusterId, LogIndex};
+use hovercraft_simulated_disk::{Fault, Loss, SimulatedDisk, Trap};
+use rand::Rng;
+use rand::rngs::SmallRng;
+use rand::seq::IndexedRandom;
+
+use self::leaders::Leaders;
+use self::process::{Event, Process};
+use crate::checkers::Violation;
+use crate::streams::stream;
+use crate::swarm::terminal::{TERMINALS_WITH_ARCHIVER, world_time};
+use crate::{World, WorldConfig};
+
+/// The directory of the archive, on the operator's machine.
+pub const DIRECTORY: &str = "/archive";
+
+/// Share of the archiver's claims that are checked immediately. Listing the archive for each would be
+/// slow, and the next check covers the earlier claims.
+const CLAIMS_CHECKED: f64 = 0.25;
+
+/// A machine on which a supervisor runs `cluster backup --follow`.
+#[derive(Debug)]
+pub struct Archiving {
+    config: ArchiverConfig,
+    /// The value of `--keep`, on the world's clock.
+    keep: Option<Duration>,
+    rng: SmallRng,
+    disk: SimulatedDisk,
+    is_disk_full: bool,
+    process: Option<Process>,
+    /// The last status of the current or last process.
+    status: Status,
+    leaders: Leaders,
+    /// For each cluster: the entry up to which the archiver has claimed that it can be recovered.
+    claimed: BTreeMap<ClusterId, LogIndex>,
+}
+
+impl Archiving {
+    /// Gives a world the hosts for an archiver, and makes it record the states with which replays are
+    /// compared.
+    pub fn configure(config: &mut WorldConfig) {
+        config.operators = TERMINALS_WITH_ARCHIVER;
+        config.records_states = true;
+    }
+
+    /// Creates a machine with an empty disk. Its archiver is not running yet, and never prunes.
+    pub fn new(seed: u64, config: ArchiverConfig) -> Self {
+        let mut rng = stream(seed, "archiver", 0);
+        Self {
+            config,
+            keep: None,
+            disk: SimulatedDisk::new(rng.random()),
+            rng,
+            is_disk_full: false,
+            process: None,
+            status: Status::default(),
+            leaders: Leaders::default(),
+            claimed: BTreeMap::new(),
+        }
+    }
+
+    /// Creates a machine with random intervals and sizes, which are small enough to matter in a run.
+    pub fn random(seed: u64) -> Self {
+        let mut rng = stream(seed, "archiver options", 0);
+        let mut pick = |values: &[u64]| *values.choose(&mut rng).expect("the list is not empty");
+        let config = ArchiverConfig {
+            poll_interval: Duration::from_millis(pick(&[10, 30, 100])),
+            segment_interval: Duration::from_millis(pick(&[0, 40, 300])),
+            segment_bytes: pick(&[600, 8 << 10, 16 << 20]) as usize,
+            base_interval: Duration::from_millis(pick(&[100, 500, 86_400_000])),
+            base_bytes_min: pick(&[4 << 10, 32 << 10, 1 << 30]),
+            base_backoff: Duration::from_millis(pick(&[10, 100])),
+            outage_max: Duration::from_millis(pick(&[500, 60_000])),
+        };
+        let keep = Duration::from_millis(pick(&[0, 30, 200]));
+        Self { keep: Some(keep).filter(|_| rng.random_bool(0.4)), ..Self::new(seed, config) }
+    }
+
+    /// Returns the disk of the machine.
+    pub fn disk(&self) -> &SimulatedDisk {
+        &self.disk
+    }
+
+    /// Returns the last status that the archiver has reported.
+    pub fn status(&self) -> Status {
+        self.status
+    }
+
+    /// Returns whether the archiver has claimed that `cluster` can be recovered up to the entry `index`.
+    pub fn has_reached(&self, cluster: ClusterId, index: LogIndex) -> bool {
+        self.claimed.get(&cluster).is_some_and(|claimed| *claimed >= index)
+    }
+
+    /// Describes what is missing, unless the archive has every entry that a client has seen acknowledged.
+    pub(crate) fn unfinished(&self, world: &World) -> Option<String> {
+        let cluster = world.node(world.leader()?)?.cluster();
+        let acknowledged = world.clients().acknowledged();
+        if self.has_reached(cluster, acknowledged) {
+            return None;
+        }
+        Some(format!("the archive does not reach entry {acknowledged}: {:?}", self.status))
+    }
+
+    /// Lists the archive.
+    ///
+    /// # Panics
+    /// If the directory cannot be read, which no fault of this machine causes.
+    pub fn list(&self) -> Archive {
+        Archive::list(&self.disk.files(), Path::new(DIRECTORY)).expect("the archive can be listed")
+    }
+
+    /// Repairs the disk, and starts the archiver unless it is running.
+    pub fn start(&mut self, world: &mut World) {
+        self.disk.set_trap(None);
+        self.disk.set_fault(None);
+        self.is_disk_full = false;
+        // A process that is still stopping would exit later, and stay down.
+        if self.process.as_ref().is_some_and(Process::is_stopping) {
+            self.kill(world);
+        }
+        if self.process.is_none() {
+            self.status = Status::default();
+            self.process = Some(Process::start(world, self.disk.files(), self.config, self.keep));
+        }
+    }
+
+    /// Kills the archiver. It stays down until the next [`start`](Self::start).
+    pub fn kill(&mut self, world: &mut World) {
+        if let Some(process) = self.process.take() {
+            process.kill(world);
+            self.disk.end_process();
+        }
+    }
+
+    /// Injects a random fault into the machine, which lasts until the next [`start`](Self::start).
+    pub fn disturb(&mut self, world: &mut World, rng: &mut SmallRng) {
+        match rng.random_range(0..6) {
+            0 => self.kill(world),
+            1 => self.lose_power(world),
+            2 => self.process.iter().for_each(Process::ask_to_stop),
+            3 => {
+                self.disk.set_fault(Some(Fault::Full));
+                self.is_disk_full = true;
+            }
+            // A segment takes about 5 changes, and a base about 25.
+            _ => self.disk.set_trap(Some((Trap::Crash, rng.random_range(0..25)))),
+        }
+    }
+
+    /// Lets the archiver work. Call it at least every [`LOOK_EVERY`](crate::swarm::LOOK_EVERY).
+    pub fn act(&mut self, world: &mut World) {
+        self.leaders.sample(world);
+        let Some(process) = &mut self.process else { return };
+        let events = process.poll(world);
+
+        if self.disk.has_crashed() {
+            world.tally_mut().count("archiver_crashes");
+            // The archiver may have acted on the failed calls, which a dead process cannot.
+            if self.rng.random() {
+                self.lose_power(world);
+            } else {
+                self.kill(world);
+            }
+            return self.start(world);
+        }
+        for event in events {
+            self.handle(world, event);
+        }
+    }
+
+    /// Replays a few entries and times of each range, and checks the archiver's claims.
+    pub fn check(&mut self, world: &mut World) {
+        let archive = self.list();
+        self.check_claims(world, &archive);
+        for history in archive.histories() {
+            replays::check_samples(world, &self.disk.files(), history, &mut self.rng);
+        }
+    }
+
+    /// Replays `history` to `target` with the world's program number `program`, and compares the
+    /// resulting backup with the state that the replicas had. Returns that backup.
+    ///
+    /// # Errors
+    /// The error that `cluster replay` would print.
+    pub fn replay(
+        &mut self,
+        world: &mut World,
+        history: &History,
+        target: Target,
+        program: usize,
+    ) -> Result<Opened, ArchiveError> {
+        replays::replay(world, &self.disk.files(), history, target, program, &mut self.rng)
+    }
+
+    /// Cuts the power of the machine, and checks the archive that remains.
+    pub fn finish(mut self, world: &mut World) {
+        self.lose_power(world);
+    }
+
+    fn lose_power(&mut self, world: &mut World) {
+        self.kill(world);
+        self.disk.lose_power(if self.rng.random() { Loss::Random } else { Loss::Everything });
+        self.check(world);
+    }
+
+    fn handle(&mut self, world: &mut World, event: Event) {
+        match event {
+            Event::Stepped { now, status } => self.observe(world, now, status),
+            Event::Pruned { cluster } => self.claimed.retain(|claimed, _| *claimed == cluster),
+            Event::DiskFailed(_) if self.is_disk_full => {}
+            Event::DiskFailed(error) | Event::BaseFailed(error) => fail(world, format!("a base fails: {error}")),
+            Event::Exited(result) => {
+                self.kill(world);
+                match result {
+                    Ok(()) => {}
+                    Err(ArchiverError::Archive(ArchiveError::Storage(_))) if self.is_disk_full => {}
+                    Err(ArchiverError::Operator(_) | ArchiverError::LeaderBehind { .. }) => self.start(world),
+                    Err(error) => fail(world, format!("the archiver exits: {error}")),
+                }
+            }
+        }
+    }
+
+    /// Checks the status that the archiver has at the time `now` of its own clock.
+    fn observe(&mut self, world: &mut World, now: r2p2::Instant, status: Status) {
+        if status.gaps > self.status.gaps {
+            world.tally_mut().count("archive_gaps");
+        }
+        self.status = status;
+
+        let Some(cluster) = status.cluster else { return };
+        if world.checkers().archived().time(cluster, status.archived).is_none() {
+            return fail(world, format!("it has entry {}, which no node has executed", status.archived));
+        }
+
+        // At first the age counts from the start of the process, and claims nothing.
+        let recoverable_at = now - status.age;
+        if self.process.as_ref().is_none_or(|process| recoverable_at <= process.started_at()) {
+            return;
+        }
+        let Some(executed) = self.leaders.executed_at(cluster, world_time(recoverable_at)) else { return };
+        if !self.has_reached(cluster, executed) {
+            self.claimed.insert(cluster, executed);
+            if self.rng.random_bool(CLAIMS_CHECKED) {
+                self.check_claims(world, &self.list());
+            }
+        }
+    }
+
+    fn check_claims(&self, world: &mut World, archive: &Archive) {
+        if let Some(error) = archive.unreadable().first() {
+            fail(world, format!("a base cannot be read: {}", error.detail()));
+        }
+        for (cluster, claimed) in &self.claimed {
+            let ranges = archive.history(*cluster).map(History::ranges).unwrap_or_default();
+            if ranges.last().is_none_or(|range| range.last < *claimed) {
+                fail(world, format!("it was up to date with entry {claimed} of {cluster}, but has only {ranges:?}"));
+            }
+        }
+    }
+}
+
+fn fail(world: &mut World, what: String) {
+    world.report(Violation::ArchiveFails { what });
+}

@@ -1,0 +1,172 @@
+//! One process of `cluster backup --follow`. Like the real command, it follows the log on one terminal,
+//! and takes its bases on another.
+
+use std::cell::RefCell;
+use std::path::Path;
+use std::rc::Rc;
+use std::time::Duration;
+
+use hovercraft_admin::operator::{BackupError, Operator};
+use hovercraft_archive::{Archive, Archiver, ArchiverConfig, ArchiverError, Staging, Status, Unsigned};
+use hovercraft_core::file_system::Files;
+use hovercraft_core::snapshot::SnapshotInfo;
+use hovercraft_core::{ClusterId, UnixTime};
+use hovercraft_storage::backups::Backup;
+use r2p2::Instant;
+
+use super::DIRECTORY;
+use crate::World;
+use crate::swarm::operators::backups::is_exempt;
+use crate::swarm::terminal::{Link, Purpose, Terminal, UNLIMITED, command_time};
+
+/// What a [`Process`] has done.
+#[derive(Debug)]
+pub(super) enum Event {
+    /// The archiver has finished a step, at the time `now` of its own clock.
+    Stepped {
+        now: Instant,
+        status: Status,
+    },
+    /// Expired files were deleted, perhaps including all files of the clusters other than `cluster`.
+    Pruned {
+        cluster: ClusterId,
+    },
+    /// A base or the pruning has failed because of the disk.
+    DiskFailed(String),
+    /// A base has failed, and no fault of the cluster explains that.
+    BaseFailed(String),
+    Exited(Result<(), ArchiverError>),
+}
+
+#[derive(Debug)]
+pub(super) struct Process {
+    files: Files,
+    keep: Option<Duration>,
+    started_at: Instant,
+    follower: Terminal<Result<(), ArchiverError>>,
+    bases: Terminal<Result<(Staging, SnapshotInfo), BackupError>>,
+    shared: Rc<RefCell<Shared>>,
+}
+
+/// The state that the two threads of the process share.
+#[derive(Debug, Default)]
+struct Shared {
+    base: Base,
+    is_stopping: bool,
+    events: Vec<Event>,
+}
+
+#[derive(Debug, Default)]
+enum Base {
+    /// The thread for bases has nothing to start and nothing to report.
+    #[default]
+    NoChange,
+    Wanted,
+    Finished(Option<Backup>),
+}
+
+impl Process {
+    pub(super) fn start(world: &mut World, files: Files, config: ArchiverConfig, keep: Option<Duration>) -> Self {
+        let started_at = command_time(world.now());
+        let archiver = Archiver::new(started_at, &files, Path::new(DIRECTORY), Box::new(Unsigned), config);
+        let shared = Rc::new(RefCell::new(Shared::default()));
+
+        let mut follower = Terminal::new(Purpose::Archiver);
+        let of_follower = Rc::clone(&shared);
+        follower.start(world, "backup --follow", None, async move |operator| {
+            follow(archiver, operator, &of_follower).await
+        });
+        Self { files, keep, started_at, follower, bases: Terminal::new(Purpose::Bases), shared }
+    }
+
+    /// Returns the time of the start, on the clock of the process.
+    pub(super) fn started_at(&self) -> Instant {
+        self.started_at
+    }
+
+    /// Sends the process a SIGTERM.
+    pub(super) fn ask_to_stop(&self) {
+        self.shared.borrow_mut().is_stopping = true;
+    }
+
+    pub(super) fn is_stopping(&self) -> bool {
+        self.shared.borrow().is_stopping
+    }
+
+    pub(super) fn kill(mut self, world: &mut World) {
+        self.follower.interrupt(world);
+        self.bases.interrupt(world);
+    }
+
+    /// Resumes both threads.
+    pub(super) fn poll(&mut self, world: &mut World) -> Vec<Event> {
+        let exit = self.follower.poll(world);
+
+        if matches!(self.shared.borrow().base, Base::Wanted) {
+            self.shared.borrow_mut().base = Base::NoChange;
+            let files = self.files.clone();
+            self.bases.start(world, "backup", None, async move |operator| {
+                let mut staging = Staging::open(&files, Path::new(DIRECTORY))?;
+                let copied = operator.backup(None, staging.store(), UNLIMITED, &mut |_, _| {}).await?;
+                Ok((staging, copied.info))
+            });
+        }
+        if let Some(copied) = self.bases.poll(world) {
+            let base = self.publish(world, copied);
+            self.shared.borrow_mut().base = Base::Finished(base);
+        }
+
+        let mut events = std::mem::take(&mut self.shared.borrow_mut().events);
+        events.extend(exit.map(Event::Exited));
+        events
+    }
+
+    /// Moves a base into the archive, and then prunes.
+    fn publish(&self, world: &mut World, copied: Result<(Staging, SnapshotInfo), BackupError>) -> Option<Backup> {
+        let events = &mut self.shared.borrow_mut().events;
+        let now = world.true_time_of_day();
+        let published = match copied {
+            Ok((staging, info)) => staging.publish(&info, now, &Unsigned).map_err(|error| error.to_string()),
+            Err(BackupError::Storage(error)) => Err(error.detail()),
+            Err(error) => {
+                if !is_exempt(&error) {
+                    events.push(Event::BaseFailed(error.to_string()));
+                }
+                return None;
+            }
+        };
+        let base = published.map_err(|error| events.push(Event::DiskFailed(error))).ok()?;
+        world.tally_mut().count("archive_bases");
+
+        if let Some(keep) = self.keep {
+            let cutoff = UnixTime::EPOCH + now.since(UnixTime::EPOCH).saturating_sub(keep);
+            let archive = Archive::list(&self.files, Path::new(DIRECTORY));
+            let pruned = archive.and_then(|archive| archive.prune(cutoff, Some(base.cluster)));
+            events.push(Event::Pruned { cluster: base.cluster });
+            events.extend(pruned.err().map(|error| Event::DiskFailed(error.detail())));
+        }
+        Some(base)
+    }
+}
+
+async fn follow(
+    mut archiver: Archiver,
+    operator: &mut Operator<Link>,
+    shared: &RefCell<Shared>,
+) -> Result<(), ArchiverError> {
+    while !shared.borrow().is_stopping {
+        archiver.step(&mut **operator).await?;
+
+        let now = operator.now();
+        let shared = &mut *shared.borrow_mut();
+        if let Base::Finished(base) = &shared.base {
+            archiver.finish_base(now, base.as_ref());
+            shared.base = Base::NoChange;
+        }
+        if archiver.start_base(now) {
+            shared.base = Base::Wanted;
+        }
+        shared.events.push(Event::Stepped { now, status: archiver.status(now) });
+    }
+    Ok(archiver.finish(&mut **operator).await?)
+}

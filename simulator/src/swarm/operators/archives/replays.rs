@@ -1,0 +1,134 @@
+//! Runs `cluster replay` on an archive, and checks the resulting backup.
+
+use std::path::Path;
+
+use hovercraft_archive::{ArchiveError, History, Range, Replay, Staging, TableFiles, Target, Unsigned};
+use hovercraft_core::file_system::Files;
+use hovercraft_core::node::SnapshotMeta;
+use hovercraft_core::snapshot::{Opened, SnapshotStore as _};
+use hovercraft_core::storage::StorageError;
+use hovercraft_core::{NodeId, UnixTime};
+use hovercraft_simulated_disk::SimulatedDisk;
+use hovercraft_storage::backups::Backup;
+use hovercraft_storage::snapshot_store::FileSnapshotStore;
+use rand::Rng;
+use rand::rngs::SmallRng;
+use rand::seq::IndexedRandom;
+
+use super::fail;
+use crate::World;
+use crate::engine::{ReadFault, table_files};
+use crate::world::Program;
+
+/// Maximum number of ranges that one check replays.
+const RANGES_MAX: usize = 4;
+
+/// Replays to the end, to a random entry and to a random time of some ranges of `history`.
+pub(super) fn check_samples(world: &mut World, files: &Files, history: &History, rng: &mut SmallRng) {
+    for range in history.ranges().choose_multiple(rng, RANGES_MAX) {
+        for index in [range.last, rng.random_range(range.first..=range.last)] {
+            // An older program can replay only the entries that it could execute.
+            let newest = world.programs().len() - 1;
+            let old_version = world.programs()[0].versions().version();
+            let suits_oldest = old_version < world.programs()[newest].versions().version()
+                && world.checkers().archived().was_executed_by(history.cluster(), index, old_version);
+            let program = if suits_oldest && rng.random() { 0 } else { newest };
+
+            let target = Target::Entry(index);
+            if let Err(error) = replay(world, files, history, target, program, rng) {
+                judge_failure(world, history, range, target, &error);
+            }
+        }
+
+        if let Some(target) = random_time(world, history, range, rng)
+            && let Err(error) = replay(world, files, history, target, world.programs().len() - 1, rng)
+        {
+            judge_failure(world, history, range, target, &error);
+        }
+    }
+}
+
+/// Replays `history` with the world's program number `program`. Then loads the result like any
+/// backup, and reports a violation unless it is the state at `target`.
+pub(super) fn replay(
+    world: &mut World,
+    files: &Files,
+    history: &History,
+    target: Target,
+    program: usize,
+    rng: &mut SmallRng,
+) -> Result<Opened, ArchiveError> {
+    let program = &world.programs()[program];
+    let scratch = SimulatedDisk::new(rng.random()).files();
+    let on_disk = || table_files(&scratch, Path::new("/tables"), &ReadFault::default());
+    let tables: Option<&TableFiles<'_>> = if rng.random() { Some(&on_disk) } else { None };
+
+    let mut replay = load(program, files, history.base_for(target)?, tables)?;
+    replay.run(history, target, &Unsigned, &mut ())?;
+    let mut staging = Staging::open(&scratch, Path::new("/out"))?;
+    let info = replay.save(staging.store())?;
+    let backup = staging.publish(&info, world.true_time_of_day(), &Unsigned)?;
+
+    let opened = open(&scratch, &backup)?;
+    let meta = SnapshotMeta::parse(&opened.meta).ok_or_else(|| ArchiveError::Format(backup.path.clone()))?;
+    let mut applier = load(program, &scratch, &backup, None)?.into_applier();
+    if let Err(violation) = world.checkers().replayed(history.cluster(), &meta, &mut applier) {
+        world.report(violation);
+    }
+
+    let time_of = |index| world.checkers().archived().time(history.cluster(), index);
+    let is_at_target = match target {
+        Target::Entry(index) => meta.index == index,
+        Target::Time(time) if meta.index == history.last() => time_of(meta.index) == Some(time),
+        Target::Time(time) => time_of(meta.index) <= Some(time) && time_of(meta.index + 1) > Some(time),
+    };
+    if !is_at_target || info.term != meta.term {
+        fail(world, format!("a replay to {target:?} gives {info:?}"));
+    }
+
+    world.tally_mut().count("archive_replays");
+    if replay.verified().is_some() {
+        world.tally_mut().count("archive_hashes_matched");
+    }
+    Ok(opened)
+}
+
+/// Draws the time of an entry in `range`, or the nanosecond before it. The time of the last entry is left
+/// out, because the missing entry after it may have that time too.
+fn random_time(world: &World, history: &History, range: &Range, rng: &mut SmallRng) -> Option<Target> {
+    let time_of = |index| world.checkers().archived().time(history.cluster(), index);
+    let of_entry = time_of(rng.random_range(range.first..=range.last))?;
+    let time = UnixTime::from_nanos(of_entry.as_nanos().saturating_sub(rng.random_range(0..=1)));
+    Some(Target::Time(time)).filter(|_| time_of(range.first) <= Some(time) && Some(time) < time_of(range.last))
+}
+
+/// Reports a failed replay within a listed range, unless an injected fault explains it.
+fn judge_failure(world: &mut World, history: &History, range: &Range, target: Target, error: &ArchiveError) {
+    let archived = world.checkers().archived();
+    let is_explained = match error {
+        ArchiveError::HashMismatch { .. } => archived.has_damage(),
+        ArchiveError::AmbiguousTime(_)
+        | ArchiveError::AfterEnd { .. }
+        | ArchiveError::NoBase
+        | ArchiveError::Gap { .. } => matches!(target, Target::Time(_)) && archived.has_gone_back(history.cluster()),
+        _ => false,
+    };
+    if !is_explained {
+        fail(world, format!("a replay to {target:?} within {range:?} fails: {error}"));
+    }
+}
+
+fn load(
+    program: &Program,
+    files: &Files,
+    backup: &Backup,
+    tables: Option<&TableFiles<'_>>,
+) -> Result<Replay, ArchiveError> {
+    let versions = program.versions().as_ref().clone();
+    Replay::load(program.offline_applier(NodeId(1)), versions, &backup.path, open(files, backup)?, tables)
+}
+
+fn open(files: &Files, backup: &Backup) -> Result<Opened, StorageError> {
+    let opened = FileSnapshotStore::inspect(files, &backup.path)?.open(backup.info.id)?;
+    opened.ok_or_else(|| StorageError::Damaged(format!("{} is missing", backup.path.display())))
+}

@@ -1,0 +1,558 @@
+//! Continuous backup and point-in-time recovery (protocol.md §7.21).
+//!
+//! Every replay here is compared with the state and the metadata that the replicas had at its entry.
+
+use std::cell::Cell;
+use std::path::{Path, PathBuf};
+use std::rc::Rc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use hovercraft_archive::{Archive, ArchiveError, ArchiverConfig, Range, Target, Unsigned};
+use hovercraft_core::admin::AdminCommand;
+use hovercraft_core::node::SnapshotMeta;
+use hovercraft_core::service::BoxError;
+use hovercraft_core::snapshot::{CHUNK_LEN, Opened};
+use hovercraft_core::{Class, ClusterId, Context, LogIndex, Node, QueryContext, Reply, StateMachine};
+use lab::Scenario;
+use lab::scenario::{Operation, TIMEOUT};
+use r2p2::client::Outcome;
+use simulator::registers::Request::{self, Add, Get, Set};
+use simulator::registers::decode_reply;
+use simulator::swarm::operators::archives::{Archiving, DIRECTORY};
+use simulator::swarm::terminal::{Purpose, Terminal};
+use simulator::world::{Program, Restoration};
+use simulator::{Party, Registers, World, WorldConfig};
+
+use crate::common::{MS, SECOND};
+
+/// The register on which each write panics.
+const POISONED: u64 = 13;
+/// Number of entries that the nodes keep with [`short_log`].
+const SHORT_LOG: usize = 20;
+
+#[test]
+fn an_uncommitted_tail_that_a_later_leader_replaces_is_not_archived() {
+    let mut c = Cluster::archived(|_| {});
+    let [old, first, second] = c.s.cast();
+    let committed = c.write(2);
+    c.catch_up();
+
+    // The archiver and the client still reach the old leader, and only that node.
+    let cut = [first, second].map(|id| [c.s.lose("*").from(old).to(id), c.s.lose("*").from(id).to(old)]);
+    let requests = c.s.lose("request").from(Party::Client(0)).not_to(old);
+    let replies = c.s.watch("response").from(old).to(c.host_of(Purpose::Archiver));
+    c.s.client(0).begin_many(5, Add(1, 1));
+    c.until("another node leads", |c| c.s.leader().is_some_and(|leader| leader != old));
+    assert!(c.s.last(old) > committed && replies.hits() > 0);
+    assert_eq!(c.list().histories()[0].last(), committed);
+
+    cut.iter().flatten().chain([&requests]).for_each(|rule| c.s.stop(rule));
+    c.until("the tail is replaced", |c| c.s.counters(old).entries_replaced > 0 && c.s.client(0).outstanding() == 0);
+    c.catch_up();
+    assert_eq!(c.replay_every_entry().len(), 1);
+}
+
+#[test]
+fn a_restore_from_before_a_bad_write_starts_another_history_under_the_running_archiver() {
+    let mut c = Cluster::archived(durable);
+    let lost = c.id();
+    let good = c.write(3);
+    c.call(Set(1, 0));
+    let end = c.write(5);
+    c.catch_up();
+
+    let backups = [1, 2, 3].map(|id| (id, c.replay(Target::Entry(good)).unwrap()));
+    c.s.all().into_iter().for_each(|id| c.s.node_mut(id).kill());
+    c.pass(10 * MS);
+    c.s.cluster_mut().begin_restore(lost, good);
+    for (id, backup) in backups {
+        c.s.disk_mut(id).discard_data();
+        assert!(matches!(c.s.disk_mut(id).restore(&[1, 2, 3], backup, false), Restoration::Complete(..)));
+        c.s.node_mut(id).start();
+    }
+    c.client = 1;
+    assert_eq!(c.call(Get(1)), 3);
+    c.catch_up();
+    assert!(c.write(10) > end, "the new cluster uses the same indexes again");
+    c.catch_up();
+
+    let archive = c.list();
+    assert_eq!(Vec::from_iter(archive.histories().iter().map(|history| history.cluster())), [lost, c.id()]);
+    assert_eq!(archive.histories()[0].last(), end);
+    c.replay_every_entry();
+}
+
+#[test]
+fn a_recovery_from_a_survivor_that_is_behind_starts_another_history() {
+    let mut c = Cluster::archived(durable);
+    let [leader, follower, survivor] = c.s.cast();
+    let lost = c.id();
+    c.s.network_mut().isolate(survivor, &[]);
+    let end = c.write(8);
+    c.catch_up();
+
+    [leader, follower].into_iter().for_each(|id| c.s.node_mut(id).kill());
+    c.pass(10 * MS);
+    c.s.network_mut().heal();
+    c.until("the survivor knows no leader", |c| c.node(survivor).consensus().leader().is_none());
+    assert!(c.s.cluster_mut().begin_recovery(survivor) < end);
+    c.s.node_mut(survivor).recover().unwrap();
+    c.client = 1;
+    c.write(1);
+    c.catch_up();
+    c.write(10);
+    c.catch_up();
+
+    assert_ne!(c.id(), lost);
+    assert_eq!(c.list().history(lost).unwrap().last(), end);
+    assert_eq!(c.replay_every_entry().len(), 2);
+}
+
+#[test]
+fn a_skipped_entry_is_replayed_although_the_archive_ends_before_the_decision() {
+    let mut c = Cluster::archived(|config| config.may_halt = true);
+    let leader = c.s.elect();
+    c.write(1);
+    c.s.client(1).begin(Add(POISONED, 1));
+    c.until("the leader halts", |c| c.s.applier(leader).unwrap().halted().is_some());
+    let skipped = c.s.applier(leader).unwrap().halted().unwrap();
+    c.pass(20 * MS);
+    assert_eq!(c.list().histories()[0].last(), skipped - 1);
+
+    c.until("the entry is skipped", |c| {
+        c.s.cluster_mut().command(|node, now| node.skip_entry(now, skipped, 0)).is_ok()
+    });
+    let end = c.write(2);
+    c.catch_up();
+    c.replay_every_entry();
+
+    (skipped + 1..=end).for_each(|index| c.remove_segment(index));
+    assert_eq!(c.list().histories()[0].last(), skipped);
+    c.replay(Target::Entry(skipped)).unwrap();
+}
+
+#[test]
+fn a_base_that_takes_longer_than_the_log_lasts_is_not_followed_by_a_gap() {
+    let mut c = Cluster::new(short_log);
+    let leader = c.s.elect();
+    c.write(1);
+    c.archiving.start(&mut c.s);
+    c.until("the leader has the snapshot", |c| c.node(leader).snapshots().next().is_some());
+
+    let chunks = c.s.lose("response").to(c.host_of(Purpose::Bases));
+    for _ in 0..2 * SHORT_LOG {
+        c.write(1);
+        c.pass(2 * MS);
+    }
+    assert_eq!(c.archiving.status().bases, 0);
+    let oldest = c.node(leader).consensus().log().oldest();
+    c.s.stop(&chunks);
+    c.catch_up();
+
+    let [range] = c.replay_every_entry()[..] else { panic!("the archive has a gap") };
+    assert!(range.first + 1 < oldest, "the log had lost the entries after the base");
+    assert_eq!((c.archiving.status().bases, c.archiving.status().gaps), (1, 0));
+}
+
+#[test]
+fn a_dead_archiver_costs_the_nodes_nothing_and_returns_to_a_gap() {
+    let mut c = Cluster::archived(short_log);
+    let before = c.write(2);
+    c.catch_up();
+    c.archiving.kill(&mut c.s);
+    c.pass(MS);
+
+    let datagrams = c.s.watch("*").to(c.host_of(Purpose::Archiver));
+    let snapshots = c.s.total(|counters| counters.snapshots_taken);
+    let after = c.write(5 * SHORT_LOG);
+    c.s.converge();
+    assert!(c.s.all().into_iter().all(|id| c.node(id).consensus().log().len() <= SHORT_LOG));
+    assert_eq!((datagrams.hits(), c.s.total(|counters| counters.snapshots_taken)), (0, snapshots));
+
+    c.archiving.start(&mut c.s);
+    c.catch_up();
+    c.write(2);
+    c.catch_up();
+    assert_eq!(c.archiving.status().gaps, 1);
+    let [old, new] = c.replay_every_entry()[..] else { panic!("the archive does not have two ranges") };
+    assert_eq!((old.last, new.first), (before, after));
+
+    let error = c.replay(Target::Entry(before + 5)).unwrap_err();
+    assert!(matches!(error, ArchiveError::Gap { first, last, .. } if (first, last) == (before + 1, after)), "{error}");
+    let error = c.replay(Target::Time(old.until.unwrap() + MS)).unwrap_err();
+    assert!(matches!(error, ArchiveError::Gap { .. }), "{error}");
+}
+
+#[test]
+fn entries_that_only_a_follower_still_has_close_the_gap() {
+    let mut c = Cluster::archived(|config| {
+        durable(config);
+        short_log(config);
+        config.node.limits.snapshots.keep_after_use = 10 * MS;
+    });
+    let [leader, ..] = c.s.cast::<3>();
+    let archived = c.write(1);
+    c.catch_up();
+    c.archiving.kill(&mut c.s);
+
+    for _ in 0..2 {
+        c.write(3 * SHORT_LOG);
+        assert!(c.s.node_mut(leader).take_snapshot());
+        c.pass(50 * MS);
+    }
+    c.until("the leader has compacted its WAL", |c| c.node(leader).consensus().log().oldest() > archived + 1);
+
+    c.archiving.start(&mut c.s);
+    c.catch_up();
+    assert_eq!((c.archiving.status().bases, c.archiving.status().gaps), (0, 0));
+    c.replay_to_the_end();
+}
+
+#[test]
+fn entries_are_read_back_from_the_wal_through_a_tiny_cache() {
+    let mut c = Cluster::archived(|config| {
+        durable(config);
+        // Each read of the WAL then returns a single entry.
+        config.node.limits.retention.entries_max = 3;
+    });
+    let leader = c.s.elect();
+    c.archiving.kill(&mut c.s);
+    let archived = c.list().histories()[0].last();
+    c.write(60);
+    c.write_large(3 * CHUNK_LEN);
+    c.write(60);
+    assert!(c.node(leader).consensus().log().first() > archived + 100);
+
+    c.archiving.start(&mut c.s);
+    c.catch_up();
+    assert_eq!((c.archiving.status().bases, c.archiving.status().gaps), (0, 0));
+    c.replay_to_the_end();
+}
+
+#[test]
+fn requests_that_are_larger_than_a_piece_survive_a_bad_network() {
+    let mut c = Cluster::archived(|config| {
+        config.network.loss = 0.05;
+        config.network.duplicate = 0.05;
+        config.network.reorder = 0.2;
+    });
+    c.archiving.kill(&mut c.s);
+    for len in [CHUNK_LEN - 200, CHUNK_LEN, 100, 40 * CHUNK_LEN, 2 * CHUNK_LEN + 1] {
+        c.write_large(len);
+    }
+
+    c.archiving.start(&mut c.s);
+    c.catch_up();
+    assert!(c.archiving.status().bytes > 44 * CHUNK_LEN as u64);
+    assert_eq!(c.replay_every_entry().len(), 1);
+}
+
+#[test]
+fn a_time_that_occurs_twice_after_accept_time_is_refused() {
+    let mut c = Cluster::new(durable);
+    c.restart_with_clock_error(3600 * SECOND);
+    c.archiving.start(&mut c.s);
+    c.catch_up();
+    c.write(2);
+    c.catch_up();
+    let twice = c.list().histories()[0].ranges()[0].until.unwrap();
+    c.pass(10 * MS);
+    c.write(2);
+    c.catch_up();
+    c.replay(Target::Time(twice)).unwrap();
+
+    c.restart_with_clock_error(Duration::ZERO);
+    c.pass(250 * MS);
+    c.s.all().into_iter().for_each(|id| c.s.node_mut(id).accept_time());
+    c.pass(200 * MS);
+    c.write(1);
+    c.catch_up();
+
+    let error = c.replay(Target::Time(twice)).unwrap_err();
+    assert!(matches!(error, ArchiveError::AmbiguousTime(_)), "{error}");
+    assert_eq!(c.replay_every_entry().len(), 1);
+}
+
+#[test]
+fn a_program_with_changed_behaviour_fails_at_the_next_hash() {
+    let mut c = Cluster::archived(|_| {});
+    let changed = c.write(1);
+    c.pass(SECOND);
+    let end = c.write(1);
+    c.catch_up();
+    c.replay(Target::Entry(end)).unwrap();
+
+    c.bonus.set(1);
+    let error = c.replay(Target::Entry(end)).unwrap_err();
+    assert!(matches!(error, ArchiveError::HashMismatch { index, .. } if index >= changed), "{error}");
+}
+
+#[test]
+fn an_upgrade_is_followed_by_a_base_and_can_be_replayed_across() {
+    let mut c = Cluster::archived(durable);
+    c.write(2);
+    for id in c.s.all() {
+        c.s.node_mut(id).restart_with(1);
+        c.write(1);
+        c.catch_up();
+    }
+    c.until("the archiver takes another base", |c| c.archiving.status().bases == 2);
+    let end = c.write(2);
+    c.catch_up();
+
+    let upgrade = c.node(1).consensus().log().settings().version_since;
+    let archive = c.list();
+    let [old, new] = archive.histories()[0].bases() else { panic!("the archive does not have two bases") };
+    assert!(old.info.index < upgrade && upgrade <= new.info.index);
+    c.program = 1;
+    assert_eq!(c.replay_every_entry().len(), 1);
+
+    new.remove(&c.archiving.disk().files()).unwrap();
+    c.replay(Target::Entry(end)).unwrap();
+    c.program = 0;
+    c.replay(Target::Entry(upgrade - 1)).unwrap();
+    assert!(matches!(c.replay(Target::Entry(upgrade)), Err(ArchiveError::Incompatible(_))));
+}
+
+#[test]
+fn the_archive_names_a_key_that_was_revoked_after_the_target() {
+    let mut c = Cluster::archived(|_| {});
+    let before = c.write(1);
+    let mut terminal = Terminal::new(Purpose::Members);
+    terminal.start(&mut c.s, "revoke", None, async |operator| {
+        operator.command(&AdminCommand::Revoke(7), 10 * SECOND).await.map(drop)
+    });
+    c.until("the key is revoked", |c| terminal.poll(&mut c.s).map(Result::unwrap).is_some());
+    let after = c.write(1);
+    c.catch_up();
+
+    let mut revoked_at =
+        |index| SnapshotMeta::parse(&c.replay(Target::Entry(index)).unwrap().meta).unwrap().settings.revoked;
+    assert_eq!([revoked_at(before), revoked_at(after)], [vec![], vec![7]]);
+    assert_eq!(c.list().histories()[0].revoked_keys(&Unsigned).unwrap(), [7]);
+}
+
+#[test]
+fn a_replay_gets_neither_past_a_missing_file_nor_past_the_last_time() {
+    let mut c = Cluster::archived(|_| {});
+    let missing = c.write(2);
+    let end = c.write(2);
+    c.catch_up();
+
+    let until = c.list().histories()[0].ranges()[0].until.unwrap();
+    assert_eq!(c.replay(Target::Time(until)).unwrap().info.index, end);
+    assert!(matches!(c.replay(Target::Time(until + MS)), Err(ArchiveError::AfterEnd { last, .. }) if last == end));
+
+    c.remove_segment(missing);
+    assert!(matches!(c.replay(Target::Entry(end)), Err(ArchiveError::Gap { first, .. }) if first == missing));
+    c.replay(Target::Entry(missing - 1)).unwrap();
+}
+
+fn durable(config: &mut WorldConfig) {
+    config.node.durable = true;
+}
+
+fn short_log(config: &mut WorldConfig) {
+    config.node.limits.retention.entries_max = SHORT_LOG;
+}
+
+/// Three nodes, and the machine of an archiver that writes each entry to a segment of its own.
+struct Cluster {
+    s: Scenario,
+    archiving: Archiving,
+    /// The client that writes.
+    client: usize,
+    /// The program that replays.
+    program: usize,
+    /// See [`Counting::bonus`]. It applies to the copies of the service that are created from now on.
+    bonus: Rc<Cell<u64>>,
+}
+
+impl Cluster {
+    fn new(change: impl FnOnce(&mut WorldConfig)) -> Self {
+        let bonus = Rc::new(Cell::new(0));
+        let setup = Scenario::cluster(3).clients(2).with(Archiving::configure).with(change);
+        let s = setup.of_programs(vec![Counting::<1>::program(&bonus), Counting::<2>::program(&bonus)]);
+        let config = ArchiverConfig {
+            poll_interval: 10 * MS,
+            segment_interval: Duration::ZERO,
+            segment_bytes: 1,
+            base_backoff: 10 * MS,
+            ..ArchiverConfig::default()
+        };
+        Self { s, archiving: Archiving::new(1, config), client: 0, program: 0, bonus }
+    }
+
+    /// Returns a cluster whose archive has its first base.
+    fn archived(change: impl FnOnce(&mut WorldConfig)) -> Self {
+        let mut cluster = Self::new(change);
+        cluster.s.elect();
+        cluster.archiving.start(&mut cluster.s);
+        cluster.catch_up();
+        cluster
+    }
+
+    fn node(&self, id: u16) -> &Node {
+        self.s.node(id).expect("the node runs")
+    }
+
+    fn leader(&self) -> Option<&Node> {
+        self.s.leader().map(|id| self.node(id))
+    }
+
+    fn id(&self) -> ClusterId {
+        self.leader().expect("there is a leader").cluster()
+    }
+
+    fn host_of(&self, purpose: Purpose) -> Party {
+        Party::Client(self.s.clients().count() + purpose as usize)
+    }
+
+    fn list(&self) -> Archive {
+        self.archiving.list()
+    }
+
+    /// Runs the cluster and the archiver until `is_done`.
+    #[track_caller]
+    fn until(&mut self, what: &str, mut is_done: impl FnMut(&mut Self) -> bool) {
+        let end = self.s.now() + TIMEOUT;
+        while !is_done(self) {
+            assert!(self.s.now() < end, "timed out waiting until {what}; {:?}", self.archiving.status());
+            let next = self.s.now() + MS;
+            self.s.step(next);
+            self.archiving.act(&mut self.s);
+        }
+    }
+
+    fn pass(&mut self, duration: Duration) {
+        let end = self.s.now() + duration;
+        self.until("the time has passed", |c| c.s.now() >= end);
+    }
+
+    /// Waits until the archiver reports that the leader's whole log can be recovered.
+    #[track_caller]
+    fn catch_up(&mut self) {
+        self.until("the archive is up to date", |c| {
+            c.leader().is_some_and(|leader| c.archiving.has_reached(leader.cluster(), leader.consensus().log().last()))
+        });
+    }
+
+    #[track_caller]
+    fn call(&mut self, operation: impl Operation) -> u64 {
+        let client = self.client;
+        self.s.client_mut(client).take_completions();
+        self.s.client(client).begin(operation);
+        self.until("the client has its reply", |c| World::client(&c.s, client).outstanding() == 0);
+        match self.s.client(client).end(1).remove(0).outcome {
+            Outcome::Ok(reply) => decode_reply(&reply).expect("the reply is a number"),
+            other => panic!("an operation ended as {other:?}"),
+        }
+    }
+
+    /// Increments a register `count` times, and returns the index of the last entry.
+    #[track_caller]
+    fn write(&mut self, count: usize) -> LogIndex {
+        for _ in 0..count {
+            self.call(Add(1, 1));
+        }
+        self.leader().expect("a leader has ordered the writes").consensus().log().last()
+    }
+
+    fn write_large(&mut self, len: usize) {
+        let mut request = Add(1, 1).encode().to_vec();
+        request.extend((request.len()..len).map(|position| (position % 251) as u8));
+        self.call((Class::Write, request));
+    }
+
+    fn restart_with_clock_error(&mut self, ahead: Duration) {
+        for id in self.s.all() {
+            self.s.node_mut(id).kill();
+            self.s.host_mut(id).settings_mut().time_of_day_error = ahead.as_nanos() as i64;
+        }
+        self.s.all().into_iter().for_each(|id| self.s.node_mut(id).start());
+        self.write(1);
+    }
+
+    /// Replays the newest history.
+    fn replay(&mut self, target: Target) -> Result<Opened, ArchiveError> {
+        let archive = self.list();
+        self.archiving.replay(&mut self.s, archive.histories().last().unwrap(), target, self.program)
+    }
+
+    /// Requires one range, which ends with the leader's log.
+    #[track_caller]
+    fn replay_to_the_end(&mut self) {
+        let [range] = self.list().histories()[0].ranges()[..] else { panic!("the archive has a gap") };
+        assert_eq!(range.last, self.leader().unwrap().applied());
+        self.replay(Target::Entry(range.last)).unwrap();
+    }
+
+    /// Replays to each entry of each range, and returns the ranges.
+    #[track_caller]
+    fn replay_every_entry(&mut self) -> Vec<Range> {
+        self.archiving.check(&mut self.s);
+
+        let mut ranges = Vec::new();
+        for history in self.list().histories() {
+            for index in history.ranges().iter().flat_map(|range| range.first..=range.last) {
+                self.archiving.replay(&mut self.s, history, Target::Entry(index), self.program).unwrap();
+            }
+            ranges.extend(history.ranges());
+        }
+        ranges
+    }
+
+    fn remove_segment(&self, index: LogIndex) {
+        let name = format!("{index:020}-{index:020}.log");
+        let path: PathBuf = Path::new(DIRECTORY).join(self.id().to_string()).join(name);
+        self.archiving.disk().files().remove(&path).unwrap();
+    }
+}
+
+/// Registers that multiply each addition by the active version, in a program of `VERSION`.
+struct Counting<const VERSION: u32> {
+    registers: Registers,
+    /// A change of behaviour without a new version: it is added to each addition.
+    bonus: u64,
+}
+
+impl<const VERSION: u32> Counting<VERSION> {
+    fn program(bonus: &Rc<Cell<u64>>) -> Program {
+        let bonus = Rc::clone(bonus);
+        Program::new(move || Self { registers: Registers::default(), bonus: bonus.get() })
+    }
+}
+
+impl<const VERSION: u32> StateMachine for Counting<VERSION> {
+    const VERSION: u32 = VERSION;
+
+    fn classify(request: &[u8]) -> Class {
+        Registers::classify(request)
+    }
+
+    fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
+        let request = match Request::decode(request) {
+            Some(Add(POISONED, _)) => panic!("the register is poisoned"),
+            Some(Add(key, amount)) => Add(key, amount * u64::from(context.version()) + self.bonus).encode(),
+            _ => request.clone(),
+        };
+        self.registers.apply(&request, context, reply);
+    }
+
+    fn query(&self, request: &Bytes, context: &QueryContext, reply: &mut Reply) {
+        self.registers.query(request, context, reply);
+    }
+
+    fn state_hash(&self) -> Option<u64> {
+        self.registers.state_hash()
+    }
+
+    fn snapshot(&self) -> Vec<u8> {
+        self.registers.snapshot()
+    }
+
+    fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
+        self.registers.restore(snapshot)
+    }
+}
