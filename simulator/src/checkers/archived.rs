@@ -3,7 +3,7 @@
 //! An archive outlives restores and recoveries, so this record does too. It keeps the entries of each
 //! cluster apart.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::ops::RangeInclusive;
 
@@ -26,6 +26,7 @@ pub struct Archived {
     states: BTreeMap<Place, State>,
     memberships: BTreeMap<Place, Membership>,
     settings: BTreeMap<Place, Settings>,
+    replaced: BTreeSet<ClusterId>,
     has_damage: bool,
 }
 
@@ -43,6 +44,9 @@ impl Archived {
     /// its state.
     pub(super) fn applied(&mut self, entry: &Committed, term: Option<Term>, applier: &mut Applier, is_damaged: bool) {
         let place = (applier.settings().cluster, entry.index);
+        if self.replaced.contains(&place.0) {
+            return;
+        }
         match entry.entry.kind {
             EntryKind::Membership => self.memberships.extend(Membership::parse(&entry.body).map(|new| (place, new))),
             EntryKind::Settings => self.settings.extend(Settings::parse(&entry.body).map(|new| (place, new))),
@@ -59,6 +63,12 @@ impl Archived {
             state.hashes.entry(applier.service().version()).or_insert_with(|| same_state::hash_of(applier));
         }
         bound(&mut self.states);
+    }
+
+    /// Ends the record of `cluster`. Its successor executes a few entries before its state names its
+    /// own id, and those are not part of either history.
+    pub(super) fn replace(&mut self, cluster: ClusterId) {
+        self.replaced.insert(cluster);
     }
 
     /// Returns whether a fault has damaged the state of any replica. It can spread to bases and hashes.

@@ -428,6 +428,7 @@ impl Checkers {
     pub(crate) fn restore(&mut self, mut new: Self, cluster: ClusterId, index: LogIndex) -> Self {
         new.stated = self.stated.successor(cluster);
         new.archived = std::mem::take(&mut self.archived);
+        new.archived.replace(cluster);
         new.verified = verified::Verified::after(index);
         new.session_model = session_model::SessionModel::after(index);
         std::mem::replace(self, new)

@@ -573,8 +573,8 @@ impl Injector {
 
     /// Stops the archiver for good, and checks its archive.
     pub(crate) fn finish_archive(&mut self, world: &mut World) {
-        if let Some(archiving) = self.archiving.take() {
-            archiving.finish(world);
+        if let Some(mut archiving) = self.archiving.take() {
+            archiving.lose_power(world);
         }
     }
 

@@ -250,8 +250,8 @@ impl<'a> Phase<'a> {
             self.disturb(100)?;
         }
         self.settle()?;
-        if let Some(archiving) = self.archiving.take() {
-            archiving.finish(self.world);
+        if let Some(archiving) = &mut self.archiving {
+            archiving.lose_power(self.world);
         }
         Ok(())
     }

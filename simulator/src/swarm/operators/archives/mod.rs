@@ -129,7 +129,6 @@ impl Archiving {
 
     /// Repairs the disk, and starts the archiver unless it is running.
     pub fn start(&mut self, world: &mut World) {
-        self.disk.set_trap(None);
         self.disk.set_fault(None);
         self.is_disk_full = false;
         // A process that is still stopping would exit later, and stay down.
@@ -150,7 +149,8 @@ impl Archiving {
         }
     }
 
-    /// Injects a random fault into the machine, which lasts until the next [`start`](Self::start).
+    /// Injects a random fault into the machine. After a crash, the archiver restarts immediately. The
+    /// other faults last until the next [`start`](Self::start).
     pub fn disturb(&mut self, world: &mut World, rng: &mut SmallRng) {
         match rng.random_range(0..6) {
             0 => self.kill(world),
@@ -161,6 +161,7 @@ impl Archiving {
                 self.is_disk_full = true;
             }
             // A segment takes about 5 changes, and a base about 25.
+            4 => self.disk.set_trap(Some((Trap::Crash, rng.random_range(0..5)))),
             _ => self.disk.set_trap(Some((Trap::Crash, rng.random_range(0..25)))),
         }
     }
@@ -210,12 +211,8 @@ impl Archiving {
         replays::replay(world, &self.disk.files(), history, target, program, &mut self.rng)
     }
 
-    /// Cuts the power of the machine, and checks the archive that remains.
-    pub fn finish(mut self, world: &mut World) {
-        self.lose_power(world);
-    }
-
-    fn lose_power(&mut self, world: &mut World) {
+    /// Cuts the power of the machine, and [checks](Self::check) the archive.
+    pub fn lose_power(&mut self, world: &mut World) {
         self.kill(world);
         self.disk.lose_power(if self.rng.random() { Loss::Random } else { Loss::Everything });
         self.check(world);

@@ -6,7 +6,7 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
-use hovercraft_admin::operator::{BackupError, Operator};
+use hovercraft_admin::operator::{BackupError, Operator, OperatorError};
 use hovercraft_archive::{Archive, Archiver, ArchiverConfig, ArchiverError, Staging, Status, Unsigned};
 use hovercraft_core::file_system::Files;
 use hovercraft_core::snapshot::SnapshotInfo;
@@ -128,6 +128,10 @@ impl Process {
         let published = match copied {
             Ok((staging, info)) => staging.publish(&info, now, &Unsigned).map_err(|error| error.to_string()),
             Err(BackupError::Storage(error)) => Err(error.detail()),
+            // A restore or a recovery has replaced the cluster.
+            Err(BackupError::Operator(OperatorError::OtherCluster { .. } | OperatorError::TwoClusters { .. })) => {
+                return None;
+            }
             Err(error) => {
                 if !is_exempt(&error) {
                     events.push(Event::BaseFailed(error.to_string()));

@@ -60,7 +60,7 @@ pub(super) fn replay(
 ) -> Result<Opened, ArchiveError> {
     let program = &world.programs()[program];
     let scratch = SimulatedDisk::new(rng.random()).files();
-    let on_disk = || table_files(&scratch, Path::new("/tables"), &ReadFault::default());
+    let on_disk = || table_files(&scratch, Path::new("/"), &ReadFault::default());
     let tables: Option<&TableFiles<'_>> = if rng.random() { Some(&on_disk) } else { None };
 
     let mut replay = load(program, files, history.base_for(target)?, tables)?;

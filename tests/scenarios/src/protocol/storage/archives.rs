@@ -14,6 +14,7 @@ use hovercraft_core::node::SnapshotMeta;
 use hovercraft_core::service::BoxError;
 use hovercraft_core::snapshot::{CHUNK_LEN, Opened};
 use hovercraft_core::{Class, ClusterId, Context, LogIndex, Node, QueryContext, Reply, StateMachine};
+use hovercraft_simulated_disk::Trap;
 use lab::Scenario;
 use lab::scenario::{Operation, TIMEOUT};
 use r2p2::client::Outcome;
@@ -347,6 +348,24 @@ fn a_replay_gets_neither_past_a_missing_file_nor_past_the_last_time() {
     c.remove_segment(missing);
     assert!(matches!(c.replay(Target::Entry(end)), Err(ArchiveError::Gap { first, .. }) if first == missing));
     c.replay(Target::Entry(missing - 1)).unwrap();
+}
+
+/// A killed archiver may leave a segment whose name is not synced, and an idle cluster causes no later sync.
+#[test]
+fn what_a_restarted_archiver_reports_as_archived_survives_a_power_loss() {
+    let mut c = Cluster::archived(|_| {});
+    c.write(1);
+    c.catch_up();
+
+    // After half of the crashes, the machine keeps its power until the end of the round.
+    for changes in (0..5).cycle().take(40) {
+        c.archiving.disk().set_trap(Some((Trap::Crash, changes)));
+        c.write(1);
+        c.catch_up();
+        c.archiving.lose_power(&mut c.s);
+        c.archiving.start(&mut c.s);
+    }
+    assert_eq!(c.s.counter_totals()["archiver_crashes"], 40);
 }
 
 fn durable(config: &mut WorldConfig) {
