@@ -8,7 +8,7 @@ use hovercraft_core::file_system::Files;
 use hovercraft_core::storage::StorageError;
 use hovercraft_core::{ClusterId, LogIndex, UnixTime};
 use hovercraft_storage::backups::Backup;
-use hovercraft_storage::directory::{names_in, remove_file};
+use hovercraft_storage::directory::{names_in, parent, remove_file};
 
 use crate::segment::{Header, Segment, SegmentFile};
 use crate::{ArchiveError, Verifier};
@@ -211,6 +211,13 @@ impl History {
     /// Returns the time of the last entry in a segment.
     pub(crate) fn newest_time_of_entries(&self) -> Option<UnixTime> {
         self.time_of_segment_end(self.last_segment()?.last)
+    }
+
+    /// Makes the names of the listed files durable. A killed archiver may have renamed one without a sync.
+    pub(crate) fn sync_names(&self) -> Result<(), StorageError> {
+        let directories = [parent(&self.directory), &self.directory];
+        let mut existing = directories.into_iter().filter(|directory| self.files.kind(directory).is_some());
+        existing.try_for_each(|directory| self.files.sync_directory(directory))
     }
 
     /// Deletes the files that only a recovery to a point before `index` needs.

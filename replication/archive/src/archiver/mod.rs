@@ -341,6 +341,7 @@ impl Archiver {
         }
         let bases = archive.history(cluster).map_or(&[][..], History::bases);
         let history = History::list(&self.files, &self.directory, cluster, bases).map_err(ArchiveError::from)?;
+        history.sync_names().map_err(ArchiveError::from)?;
 
         // The oldest base that the leader's log continues gives the longest range. Failing that, another
         // member may still have the entries after the newest one.
