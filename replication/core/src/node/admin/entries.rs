@@ -36,7 +36,10 @@ impl EntrySource<'_> {
         let log = self.raft.log();
         let executed = self.execution.applied();
         let is_of_cluster = self.cluster.is_complete() && log.settings_at(executed).cluster == self.cluster;
-        if !is_of_cluster || !self.clock.is_set() || log.term_at(executed).is_none() {
+        // The applier reports the clock with executed entries, so a node that has only loaded a snapshot
+        // may not know it. A new cluster has no clock until its first request.
+        let knows_clock = self.clock.is_set() || log.term_at(executed) == Some(self.raft.term());
+        if !is_of_cluster || !knows_clock || log.term_at(executed).is_none() {
             return Err(AdminReply::refused(RefusalReason::Busy, "this node is still catching up"));
         }
 
