@@ -84,6 +84,7 @@ fn add_redis(program: Program) -> Program {
             .about("Your own redis-server or valkey-server, for Redis clients")
             .configure(hovercraft_redis::configure)
             .prepare(|redis, config| Ok(redis.start(config)?))
+            .json::<hovercraft_redis::Json>()
             .examine(redis_sandbox)
             .front_end("redis", |port| format!("redis-cli -p {port}"));
         return program.app(app);

@@ -1,15 +1,15 @@
-//! The requests, replies and changes of the store as JSON, for the commands `http` and `call`.
-//! Nodes never see this form.
+//! The requests, replies and changes of the store as JSON, for the commands `http`, `call` and
+//! `cluster log`. Nodes never see this form.
 
 use std::fmt;
 use std::ops::Deref;
 
-use bytes::Bytes;
+use bytes::{Buf, Bytes};
 use hovercraft_commands::any_app::JsonForm;
 use serde::de::{SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::codec::{self, Change, Request, Response, collect};
+use super::codec::{self, Change, Field, Request, Response, collect};
 
 /// The JSON encoding of the key-value store's requests, replies and changes.
 #[derive(Debug)]
@@ -80,6 +80,30 @@ impl JsonForm for Json {
             Change::Expired(key) => Event::Expired(Text(key)),
         })
     }
+
+    fn audit_request(request: &Bytes) -> Option<impl Serialize> {
+        Request::read(Text(request.clone())).ok()
+    }
+}
+
+impl Buf for Text {
+    fn remaining(&self) -> usize {
+        self.0.len()
+    }
+
+    fn chunk(&self) -> &[u8] {
+        &self.0
+    }
+
+    fn advance(&mut self, len: usize) {
+        self.0.advance(len);
+    }
+}
+
+impl Field for Text {
+    fn split_front(&mut self, len: usize) -> Self {
+        Self(self.0.split_to(len))
+    }
 }
 
 impl Deref for Text {
@@ -120,5 +144,25 @@ impl<'de> Visitor<'de> for TextVisitor {
 
     fn visit_seq<A: SeqAccess<'de>>(self, mut bytes: A) -> Result<Text, A::Error> {
         std::iter::from_fn(|| bytes.next_element::<u8>().transpose()).collect::<Result<_, _>>().map(Text)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_write_is_audited_as_the_json_that_sends_it() {
+        for text in [
+            r#"{"Set":{"key":"greeting","value":[255,0]}}"#,
+            r#"{"SetFor":{"key":"a","value":"","ttl":{"secs":1,"nanos":5000000}}}"#,
+            r#"{"Cas":{"key":[200],"expect":null,"new":"b"}}"#,
+            r#"{"Incr":{"key":"a","delta":-9223372036854775807}}"#,
+            r#"{"Del":{"key":"a"}}"#,
+        ] {
+            let request = Json::encode(serde_json::from_str(text).unwrap()).unwrap();
+            assert_eq!(serde_json::to_string(&Json::audit_request(&request)).unwrap(), text);
+            assert!(Json::audit_request(&request.slice(..request.len() - 1)).is_none());
+        }
     }
 }

@@ -10,6 +10,7 @@
 mod counters;
 mod event;
 mod front_end;
+mod json;
 mod listing;
 pub mod moving;
 mod notice;
@@ -22,6 +23,7 @@ mod table;
 use hovercraft::config::{ClusterConfig, LimitsSection, Threads};
 
 pub use front_end::{FrontEnd, Options, password, read_password};
+pub use json::Json;
 pub use server::sandbox;
 pub use service::Redis;
 

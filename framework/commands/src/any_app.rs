@@ -8,12 +8,14 @@ use hovercraft_config::ClientOptions;
 use hovercraft_config::ClusterConfig;
 use hovercraft_control::node::{ServiceFactory, StoredState, TrialService};
 use hovercraft_core::service::schema::Schema;
-use hovercraft_core::service::{ClientHello, Descriptor, Message};
+use hovercraft_core::service::{ClientHello, Descriptor, Fit, Message};
 use hovercraft_core::{Class, NodeId, StateMachine};
 use rand::SeedableRng;
 use rand::rngs::SmallRng;
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use crate::audit::{AuditForm, Auditor};
 use crate::checked::CheckedLoad;
 use crate::checked::recorded::Recorded;
 use crate::checked::replay::Replay;
@@ -97,6 +99,13 @@ pub trait JsonForm {
     fn decode_reply(reply: &Bytes) -> Result<Self::Reply, String>;
     /// Decodes an event: a message that the service sends to a client outside of a reply.
     fn decode_event(event: &Bytes) -> Result<Self::Event, String>;
+
+    /// Decodes a write for `cluster log`. With `None`, the command prints its bytes.
+    fn audit_request(request: &Bytes) -> Option<impl Serialize>;
+    /// Decodes the reply to a write for `cluster log`. With `None`, the command prints its bytes.
+    fn audit_reply(reply: &Bytes) -> Option<impl Serialize> {
+        Self::decode_reply(reply).ok()
+    }
 }
 
 /// A type-erased service, with everything that the program's commands need to run it and to talk to
@@ -128,6 +137,7 @@ pub struct AnyApp {
     codec: Codec,
     /// The [`JsonForm`] of a service that exchanges bytes.
     json: Option<Codec>,
+    audit_form: AuditForm,
     /// Generator of random requests to the service. The command `up` shows one such request as an
     /// example, unless the field `suggestion` provides an example.
     pub requests: Option<Draw>,
@@ -168,6 +178,7 @@ impl AnyApp {
                 media_type: S::MEDIA_TYPE,
             },
             json: None,
+            audit_form: S::audit_form(),
             requests: None,
             candidate: None,
             show_request: S::show_request,
@@ -207,6 +218,10 @@ impl AnyApp {
     /// Adds a JSON interface to a service whose requests and replies are raw bytes. `F` converts
     /// between the two forms.
     pub fn set_json<F: JsonForm>(&mut self) {
+        self.audit_form = AuditForm::new(
+            |request| to_json(&F::audit_request(request)?).ok(),
+            |reply| to_json(&F::audit_reply(reply)?).ok(),
+        );
         self.json = Some(Codec {
             media_type: "application/json",
             parse: |text| F::encode(from_text(text)?),
@@ -232,6 +247,13 @@ impl AnyApp {
     pub fn codec_for(&self, request: &[u8]) -> &Codec {
         let is_text = request.trim_ascii_start().first().map_or(request.is_empty(), u8::is_ascii_graphic);
         if is_text || request.starts_with("\u{feff}".as_bytes()) { self.codec() } else { &self.codec }
+    }
+
+    /// Returns the formatter for writes that were executed while the version `active` was active.
+    pub(crate) fn auditor(&self, active: &Descriptor) -> Auditor {
+        // Across a migration, the same bytes may decode to a request that nobody has sent.
+        let is_compatible = (self.client_hello)().is_ok_and(|own| !matches!(own.fit(active), Fit::Foreign(_)));
+        Auditor::new(if is_compatible { self.audit_form } else { AuditForm::OPAQUE })
     }
 
     /// Adds this service's name and message types to the client's `options`. The client presents
@@ -343,7 +365,7 @@ fn class<K, S: Runnable<K>>(request: &Bytes) -> Class {
 mod tests {
     use std::sync::atomic::{AtomicU32, Ordering};
 
-    use hovercraft_core::service::encode;
+    use hovercraft_core::service::{Typed, Versions, encode};
     use hovercraft_core::{Context, QueryContext, Service};
     use serde::{Deserialize, Serialize};
 
@@ -388,6 +410,36 @@ mod tests {
         };
         assert_eq!(suggestion(50), "call Show");
         assert_eq!(suggestion(u32::MAX), "call Reset");
+    }
+
+    /// A version in which the encoding of `Reset` means something else.
+    #[derive(Default, Serialize, Deserialize)]
+    struct Level(u32);
+
+    impl Service for Level {
+        type Request = u32;
+        type Reply = Vec<u32>;
+        type Event = ();
+
+        fn classify(_: &u32) -> Class {
+            Class::Write
+        }
+
+        fn apply(&mut self, level: u32, _: &mut Context<'_>) -> Vec<u32> {
+            vec![std::mem::replace(&mut self.0, level)]
+        }
+
+        fn query(&self, _: u32, _: &QueryContext) -> Vec<u32> {
+            vec![self.0]
+        }
+    }
+
+    #[test]
+    fn a_write_of_an_incompatible_version_is_not_misread() {
+        let app = AnyApp::new("stock", |_| Ok(Stock::default()));
+        let shown = |versions: Versions| app.auditor(versions.own()).request(&encode(&0_u32)).json;
+        assert_eq!(shown(Typed::<Stock>::versions("stock").unwrap()), r#""Reset""#);
+        assert_eq!(shown(Typed::<Level>::versions("stock").unwrap()), r#"{"hex":"00"}"#);
     }
 
     #[test]

@@ -22,6 +22,7 @@ mod command_line;
 
 // What a program consists of.
 pub mod any_app;
+pub mod audit;
 pub mod catalog;
 mod definition;
 pub mod requests;

@@ -8,6 +8,8 @@ use hovercraft_core::service::{Bytewise, ClientHello, StateMachine, Valuewise, d
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
+use crate::audit::AuditForm;
+
 /// A [`Service`] or a [`StateMachine`], with conversions of its requests and replies to and from
 /// text.
 ///
@@ -61,6 +63,10 @@ pub trait Runnable<Kind>: Subject<Kind> {
     /// service that uses raw bytes.
     #[doc(hidden)]
     fn schemas() -> Option<[Schema; 3]>;
+
+    /// Returns the functions with which `cluster log` shows writes and their replies.
+    #[doc(hidden)]
+    fn audit_form() -> AuditForm;
 }
 
 impl<S: Service> Runnable<Valuewise> for S {
@@ -99,6 +105,10 @@ impl<S: Service> Runnable<Valuewise> for S {
     fn schemas() -> Option<[Schema; 3]> {
         Some([Schema::of_text::<S::Request>(), Schema::of_text::<S::Reply>(), Schema::of_text::<S::Event>()])
     }
+
+    fn audit_form() -> AuditForm {
+        AuditForm::typed::<S>()
+    }
 }
 
 impl<M: StateMachine> Runnable<Bytewise> for M {
@@ -130,6 +140,10 @@ impl<M: StateMachine> Runnable<Bytewise> for M {
 
     fn schemas() -> Option<[Schema; 3]> {
         None
+    }
+
+    fn audit_form() -> AuditForm {
+        AuditForm::RAW
     }
 }
 

@@ -20,8 +20,8 @@ pub trait AppExt {
     #[must_use]
     fn checked<L: CheckedLoad + 'static>(self, new: impl Fn(usize) -> L + Send + Sync + 'static) -> Self;
 
-    /// Sets the JSON representation `F` of a service that exchanges raw bytes. The commands `http`
-    /// and `call` use it.
+    /// Sets the JSON representation `F` of a service that exchanges raw bytes. The commands `http`,
+    /// `call` and `cluster log` use it.
     #[must_use]
     fn json<F: JsonForm>(self) -> Self;
 

@@ -5,7 +5,7 @@ use std::ops::Deref;
 use std::time::Duration;
 
 use bytes::{Buf, Bytes, TryGetError};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 /// Maximum length of a key in bytes.
 pub const KEY_MAX: usize = 1024;
@@ -16,7 +16,7 @@ pub const VALUE_MAX: usize = 60 << 10;
 pub const PAGE_MAX: u64 = 10_000;
 
 /// A request of a client. Keys and values are arbitrary bytes.
-#[derive(Clone, PartialEq, Eq, Debug, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Request<B = Bytes> {
     /// Returns the value of a key.
     Get {

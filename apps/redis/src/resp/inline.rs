@@ -12,7 +12,7 @@ pub(super) fn is_of_browser(line: &[u8]) -> bool {
 }
 
 /// Splits a line into words. Returns `None` if its quotes are unbalanced.
-pub(super) fn split(line: &[u8]) -> Option<Vec<Vec<u8>>> {
+pub(crate) fn split(line: &[u8]) -> Option<Vec<Vec<u8>>> {
     let (mut words, mut rest) = (Vec::new(), line.trim_ascii());
     while !rest.is_empty() {
         let end = rest.iter().position(|byte| byte.is_ascii_whitespace() || b"\"'".contains(byte));

@@ -2,7 +2,7 @@
 //! server.
 
 mod command;
-mod inline;
+pub(crate) mod inline;
 mod parser;
 mod pipeline;
 pub(crate) mod read;

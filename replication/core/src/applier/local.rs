@@ -110,15 +110,7 @@ pub enum Unavailable {
 impl LocalReply {
     /// Converts the `reply` that the service has written for the read `id`.
     pub(super) fn of_request(id: LocalReadId, reply: &Reply) -> Self {
-        let text = || String::from_utf8_lossy(reply.as_bytes()).into_owned();
-        let result = if reply.refused() {
-            Err(LocalReadError::Refused(text()))
-        } else if reply.failed() {
-            Err(LocalReadError::Failed(text()))
-        } else {
-            Ok(LocalAnswer::Reply(Bytes::copy_from_slice(reply.as_bytes())))
-        };
-        Self { id, result }
+        Self { id, result: result_of(reply).map(LocalAnswer::Reply) }
     }
 
     /// Collects the metrics of `service` for the read `id`.
@@ -136,5 +128,18 @@ impl LocalReply {
             tracing::warn!(%error, "the service's metrics are not exported");
         }
         Self { id, result }
+    }
+}
+
+/// Returns the bytes of the service's `reply` to a read, or its error.
+#[inline]
+pub(super) fn result_of(reply: &Reply) -> Result<Bytes, LocalReadError> {
+    let text = || String::from_utf8_lossy(reply.as_bytes()).into_owned();
+    if reply.refused() {
+        Err(LocalReadError::Refused(text()))
+    } else if reply.failed() {
+        Err(LocalReadError::Failed(text()))
+    } else {
+        Ok(Bytes::copy_from_slice(reply.as_bytes()))
     }
 }

@@ -754,19 +754,36 @@ impl Applier {
     #[inline(never)]
     fn read_locally(&mut self, id: LocalReadId, asked: &LocalQuery) -> Effect {
         let local_reply = match asked {
-            LocalQuery::Request(body) => {
-                let index = self.applied();
-                let context = self.replicated.context(self.replicated.number(), self.sessions().time(), Caller::NONE);
-                let reply = self.reply_writer.new_reply();
-                query(self.replicated.service(), (index, &context), body, reply, &mut self.counters);
-                reply_writer::finish_reply(reply, &mut self.counters);
-                LocalReply::of_request(id, reply)
-            }
+            LocalQuery::Request(body) => LocalReply::of_request(id, self.query_as(Caller::NONE, body)),
             LocalQuery::Metrics => LocalReply::of_metrics(id, self.replicated.service(), &mut self.counters),
         };
 
         self.local_replies.push(local_reply);
         self.count(Effect::ReadLocally)
+    }
+
+    /// Executes a read with an operator's permissions, for a caller that has loaded a backup. That
+    /// caller already has all the data, so the service has nothing to hide from it.
+    ///
+    /// # Errors
+    /// The service has refused the read, has replied with an error, or has panicked.
+    ///
+    /// # Panics
+    /// After an error of this applier, or while scheduled work is pending or an entry is partly
+    /// executed.
+    pub fn read_as_operator(&mut self, request: &Bytes) -> Result<Bytes, LocalReadError> {
+        assert!(self.health.is_sound() && self.is_at_index(), "only the state after a whole entry can be read");
+        local::result_of(self.query_as(Caller::OPERATOR, request))
+    }
+
+    #[inline]
+    fn query_as(&mut self, caller: Caller, body: &Bytes) -> &Reply {
+        let index = self.applied();
+        let context = self.replicated.context(self.replicated.number(), self.sessions().time(), caller);
+        let reply = self.reply_writer.new_reply();
+        query(self.replicated.service(), (index, &context), body, reply, &mut self.counters);
+        reply_writer::finish_reply(reply, &mut self.counters);
+        reply
     }
 
     /// Answers a retransmitted request with the reply that is cached in the session table, if there

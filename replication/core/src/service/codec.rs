@@ -126,7 +126,7 @@ fn whole<T>(first: Result<(T, &[u8]), String>) -> Result<T, DecodeError> {
 
 /// Decodes a request, and the idempotency key that follows it if there is one. `None` if the bytes
 /// are malformed.
-pub(super) fn decode_request<T: DeserializeOwned>(bytes: &[u8]) -> Option<(T, Option<&str>)> {
+pub fn decode_request<T: DeserializeOwned>(bytes: &[u8]) -> Option<(T, Option<&str>)> {
     let (request, rest) = nesting::take(bytes).ok()?;
     if rest.is_empty() {
         return Some((request, None));

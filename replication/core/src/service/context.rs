@@ -74,6 +74,8 @@ impl Caller {
     /// The value for calls of the service that no client has requested, such as timers and
     /// callbacks.
     pub(crate) const NONE: Self = Self { client: None, key: 0, is_operator: false };
+    /// An operator without a session or a key, who reads a backup.
+    pub(crate) const OPERATOR: Self = Self { is_operator: true, ..Self::NONE };
 }
 
 /// Everything that a read may know beside the state and the request.

@@ -135,11 +135,15 @@ impl IdempotencyTable {
         let executed = &self.executed[number];
         if ![request, ANY_REQUEST].contains(&executed.request) {
             reply.refuse(KEY_REUSED);
-        } else if executed.failed {
+            return true;
+        }
+
+        if executed.failed {
             reply.fail(&String::from_utf8_lossy(&executed.reply));
         } else {
             reply.write(&executed.reply);
         }
+        reply.mark_repeated();
         true
     }
 
@@ -291,6 +295,26 @@ mod tests {
         assert_eq!(repeated(&mut table, now, "b", b"buy"), None);
         let mut copy: IdempotencyTable = decode(&encode(&table)).unwrap();
         assert_eq!(repeated(&mut copy, now, "a", b"buy").unwrap(), b"bought");
+    }
+
+    #[test]
+    fn a_repeated_reply_is_marked_and_keeps_its_status() {
+        let context = by(7, Instant::ZERO);
+        let mut table = IdempotencyTable::default();
+        let mut error = reply(b"");
+        error.fail("sold out");
+        table.record(&context, "good", b"buy", &reply(b"bought"));
+        table.record(&context, "bad", b"buy", &error);
+
+        let status = |key: &str, request: &[u8]| {
+            let mut reply = reply(b"");
+            table.repeat(&context, key, request, &mut reply);
+            [reply.is_repeated(), reply.failed(), reply.refused()]
+        };
+        assert_eq!(status("good", b"buy"), [true, false, false]);
+        assert_eq!(status("bad", b"buy"), [true, true, false]);
+        assert_eq!(status("good", b"sell"), [false, false, true]);
+        assert_eq!(status("new", b"buy"), [false, false, false]);
     }
 
     #[test]

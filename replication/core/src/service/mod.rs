@@ -41,6 +41,8 @@ pub use r2p2::client::Class;
 use table::Summary;
 
 pub use adapter::Typed;
+#[doc(hidden)]
+pub use codec::decode_request;
 pub use codec::{DecodeError, KEY_LEN_MAX, Message, decode, decode_message, encode, encoded_len};
 pub(crate) use codec::{encode_behind, type_name, without_paths};
 pub(crate) use context::{Caller, PartitionScope, Seed};

@@ -18,6 +18,10 @@ pub struct Reply {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Kind {
     Success,
+    /// The stored reply to an earlier write with the same idempotency key.
+    RepeatedSuccess,
+    /// The stored error of an earlier write with the same idempotency key.
+    RepeatedError,
     Error,
     /// An error reply: the request was marked as a read, but this node's version of the service
     /// classifies it as a write.
@@ -66,7 +70,19 @@ impl Reply {
     /// Returns whether the reply is an error message.
     #[inline]
     pub fn failed(&self) -> bool {
-        matches!(self.kind, Kind::Error | Kind::NoRead)
+        matches!(self.kind, Kind::RepeatedError | Kind::Error | Kind::NoRead)
+    }
+
+    /// Marks the finished reply as that of an earlier write with the same idempotency key.
+    pub(super) fn mark_repeated(&mut self) {
+        self.kind = if self.failed() { Kind::RepeatedError } else { Kind::RepeatedSuccess };
+    }
+
+    /// Returns whether this is the stored reply to an earlier write with the same idempotency key,
+    /// so that the service has not executed the request again.
+    #[doc(hidden)]
+    pub fn is_repeated(&self) -> bool {
+        matches!(self.kind, Kind::RepeatedSuccess | Kind::RepeatedError)
     }
 
     /// Replaces the reply by the reason why the request is not executed, cut to the maximum length.

@@ -7,7 +7,7 @@ use std::{env, fs};
 
 use r2p2::Instant;
 use r2p2_udp::Clock;
-use serde_json::Value;
+use serde_json::{Value, json};
 use system_tests::{Finished, Process, Scratch, finish, program, run, until};
 
 use super::harness::{Client, Cluster, Plain, ask_server, connect, installed};
@@ -70,6 +70,30 @@ fn a_backup_in_the_previous_format_is_restored_with_its_scripts() {
     let mut client = cluster.connect();
     client.expect("GET greeting", "hello");
     client.expect("EVALSHA 59b6ab2fbe0ee4b25733de0f62e6cda4899ef8e9 0", "7");
+}
+
+#[test]
+fn a_lost_key_is_read_from_a_backup_beside_the_running_cluster() {
+    let Some(cluster) = Cluster::start(&[]) else { return };
+    let scratch = Scratch::new();
+    let backup = scratch.path("backup");
+    let config = cluster.up.config_path().to_string_lossy().into_owned();
+    let of_backup = |request: &str| run(["call", "--config", &config, "--backup", &backup, request]);
+    let of_cluster = |request: &str| run(["call", "--config", &config, "--timeout=30", "--app=redis", request]);
+
+    let mut client = cluster.connect();
+    client.expect("SELECT 3\nSET greeting hello\nSELECT 0\nHSET user:7 name Ada", "1");
+    cluster.up.cluster(&["backup", &backup]).good();
+    client.expect("FLUSHALL", "OK");
+
+    assert_eq!(of_backup(r#"["HGETALL", "user:7"]"#).json(), json!(["name", "Ada"]));
+    assert_eq!(of_backup(r#"{"db": 3, "command": "GET greeting"}"#).json(), json!("hello"));
+    assert!(of_backup("DEL user:7").bad(2).contains("can only be read"));
+    assert_eq!(of_cluster("EXISTS user:7").json(), json!(0));
+
+    let dump = of_backup("DUMP user:7").json();
+    assert_eq!(of_cluster(&json!(["RESTORE", "user:7", 0, dump]).to_string()).json(), json!("OK"));
+    client.expect("HGET user:7 name", "Ada");
 }
 
 #[test]

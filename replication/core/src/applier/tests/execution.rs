@@ -112,3 +112,15 @@ fn the_context_is_the_same_on_all_nodes() {
     other.execute(1, None, "context");
     assert_ne!(other.service(0).contexts[0].seed(), first.seed(), "another group has other seeds");
 }
+
+#[test]
+fn only_the_reader_of_a_backup_is_an_operator() {
+    let mut applier = Applier::new(Text::default(), config(1));
+    let request = Bytes::from_static(b"read operator");
+    assert_eq!(applier.read_as_operator(&request), Ok(Bytes::from_static(&[1])));
+
+    let work = Work::LocalRead { id: LocalReadId(0), query: LocalQuery::Request(request) };
+    applier.handle(work, &mut |_, _| {}).unwrap();
+    let reply = applier.take_local_replies().next().unwrap();
+    assert_eq!(reply.result, Ok(LocalAnswer::Reply(Bytes::from_static(&[0]))));
+}

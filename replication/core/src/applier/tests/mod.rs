@@ -53,6 +53,7 @@ impl StateMachine for Text {
         match str::from_utf8(request).unwrap() {
             "read" => reply.write(&self.text.as_bytes()[self.text.len().saturating_sub(8)..]),
             "read client" => reply.write(&[context.client().map_or(0, |client| client.0 as u8)]),
+            "read operator" => reply.write(&[context.is_operator().into()]),
             "read long 101" => reply.write(&[b'L'; 101]),
             request => panic!("asked for: {request}"),
         }

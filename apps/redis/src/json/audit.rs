@@ -1,0 +1,154 @@
+//! The writes of front ends and importers, and their replies, as `cluster log` shows them.
+
+use bytes::Bytes;
+use hovercraft::service::decode;
+use hovercraft_commands::audit::hex;
+use serde_json::{Value, json};
+
+use super::value;
+use crate::moving::step::{STEP, Step};
+use crate::notice::{MAGIC, Notice};
+use crate::request::{Job, PIECE, Part, Piece, Request};
+use crate::resp::Command;
+
+/// Shown in place of a password.
+const REDACTED: &str = "(redacted)";
+
+/// Converts a write to an array with one object for each connection, or to an object if it is a
+/// piece of a long write or a step of an import.
+pub(super) fn request(request: &Bytes) -> Option<Value> {
+    match &request[..] {
+        [PIECE, piece @ ..] => {
+            let Piece { connection, offset, bytes } = decode(piece).ok()?;
+            Some(json!({ "connection": connection, "offset": offset, "piece": fragment(&bytes) }))
+        }
+        [STEP, ..] => {
+            let (_, _token, step) = decode::<(u8, u64, Step)>(request).ok()?;
+            Some(import_step(&step))
+        }
+        // An operator's view has the commands as they were sent. The reply shows which were denied.
+        _ => Some(Request::parse(request, true)?.parts.iter().map(part).collect()),
+    }
+}
+
+/// Converts the reply to a write to an array with one object for each connection that it answers.
+pub(super) fn reply(reply: &[u8]) -> Option<Value> {
+    // Only the last piece of a long write has a reply.
+    if reply.is_empty() {
+        return Some(Value::Null);
+    }
+
+    let mut answers = Vec::new();
+    for (notice, output) in Notice::parse_all(reply.strip_prefix(MAGIC)?) {
+        if let Notice::Done { connection, .. } = notice {
+            let replies = value::replies(output).map_or_else(|| hex(output), Value::from);
+            answers.push(json!({ "connection": connection, "replies": replies }));
+        }
+    }
+    Some(answers.into())
+}
+
+fn part(part: &Part) -> Value {
+    let commands: Value = part.job.commands().iter().map(command).collect();
+    let mut shown = match &part.job {
+        Job::Commands(_) => json!({ "db": part.mode.db, "commands": commands }),
+        Job::Transaction(_, watched) => {
+            let watched: Value = watched.iter().map(|watched| value::string(&watched.key)).collect();
+            json!({ "db": part.mode.db, "commands": commands, "transaction": true, "watched": watched })
+        }
+        Job::Unblock { connection, .. } => json!({ "commands": [["CLIENT", "UNBLOCK", connection.to_string()]] }),
+        Job::Watch(_) => json!({ "internal": "watch" }),
+        Job::Leave => json!({ "internal": "leave" }),
+        Job::Collect => json!({ "internal": "collect" }),
+        Job::Report(..) => json!({ "internal": "report" }),
+    };
+    shown["connection"] = part.connection.into();
+    shown
+}
+
+fn command(command: &Command) -> Value {
+    let mut words: Vec<Value> = command.arguments().map(value::string).collect();
+    // Front ends answer `AUTH`, `HELLO`, `ACL` and `MIGRATE` themselves, but it is the service that
+    // refuses `CONFIG SET requirepass`. So that is the only command with a password in the log.
+    if command.name == "config|set" {
+        for pair in words[2..].chunks_exact_mut(2) {
+            let name = pair[0].as_str().unwrap_or_default().to_ascii_lowercase();
+            if name.ends_with("pass") || name.ends_with("auth") {
+                pair[1] = REDACTED.into();
+            }
+        }
+    }
+    words.into()
+}
+
+fn import_step(step: &Step) -> Value {
+    match step {
+        Step::Begin { .. } => json!({ "import": "begin" }),
+        Step::Resume => json!({ "import": "resume" }),
+        Step::Upload { offset, bytes } => json!({ "import": "upload", "offset": offset, "piece": fragment(bytes) }),
+        Step::Load(_) => json!({ "import": "load" }),
+        Step::Stream { bytes, .. } => json!({ "import": "stream", "piece": fragment(bytes) }),
+        Step::Finish => json!({ "import": "finish" }),
+        Step::Abort => json!({ "import": "abort" }),
+    }
+}
+
+/// Shows bytes that start or end inside a command. Unlike hex digits, escapes such as `\xff` leave the
+/// names of commands and keys searchable.
+fn fragment(bytes: &[u8]) -> String {
+    bytes.escape_ascii().to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use hovercraft::service::encode;
+
+    use super::*;
+    use crate::request::{Mode, Watched};
+    use crate::resp::{Blob, Pipeline};
+
+    fn shown(job: Job) -> Value {
+        let part = Part { connection: 5, mode: Mode { db: 2, ..Mode::default() }, job, output_len: 0 };
+        request(&encode(&Request { is_write: true, parts: vec![part], origin: None })).unwrap()
+    }
+
+    #[test]
+    fn commands_are_shown_as_words() {
+        let commands = vec![Command::of(&[b"SET", b"k", b"\xff"]), Command::of(&[b"FLUSHALL"])];
+        let words = json!([["SET", "k", { "hex": "ff" }], ["FLUSHALL"]]);
+        let pipeline = Job::Commands(Pipeline::Many(commands.clone()));
+        assert_eq!(shown(pipeline), json!([{ "connection": 5, "db": 2, "commands": words }]));
+
+        let watched = Watched { db: 2, key: Blob(b"k".to_vec()), index: 1, existed: true };
+        assert_eq!(
+            shown(Job::Transaction(commands, vec![watched])),
+            json!([{ "connection": 5, "db": 2, "commands": words, "transaction": true, "watched": ["k"] }])
+        );
+    }
+
+    #[test]
+    fn passwords_are_not_shown() {
+        let set = Command::of(&[b"config", b"set", b"RequirePass", b"a", b"maxmemory", b"1", b"masterauth", b"b"]);
+        assert_eq!(
+            shown(Job::Commands(Pipeline::One(set)))[0]["commands"],
+            json!([["config", "set", "RequirePass", REDACTED, "maxmemory", "1", "masterauth", REDACTED]])
+        );
+    }
+
+    #[test]
+    fn pieces_stay_searchable() {
+        let bytes = Blob(b"\xff$8\r\nFLUSHALL\r\n".to_vec());
+        let piece = encode(&(PIECE, Piece { connection: 5, offset: 7, bytes }));
+        assert_eq!(request(&piece), Some(json!({ "connection": 5, "offset": 7, "piece": r"\xff$8\r\nFLUSHALL\r\n" })));
+        assert_eq!(request(&encode(&(STEP, 9_u64, Step::Abort))), Some(json!({ "import": "abort" })));
+        assert_eq!(request(&Bytes::from_static(b"\x01\xff")), None);
+    }
+
+    #[test]
+    fn a_reply_lists_the_results_of_each_connection() {
+        let mut bytes = MAGIC.to_vec();
+        Notice::Digest.emit(b"12345678", |part| bytes.extend_from_slice(part));
+        Notice::Done { connection: 5, answered: 2 }.emit(b"+OK\r\n-ERR no\r\n", |part| bytes.extend_from_slice(part));
+        assert_eq!(reply(&bytes), Some(json!([{ "connection": 5, "replies": ["OK", { "error": "ERR no" }] }])));
+    }
+}

@@ -1,0 +1,172 @@
+//! Writes and their replies as JSON, for `cluster log`.
+//!
+//! The results are JSON texts, because a `serde_json::Value` cannot hold a 128-bit integer.
+
+use std::fmt::Write as _;
+use std::panic::catch_unwind;
+
+use bytes::Bytes;
+use hovercraft_core::Service;
+use hovercraft_core::service::{KEY_OF_SESSION, decode_message, decode_request};
+use serde_json::{Value, json};
+
+use crate::runnable::to_json;
+
+/// Converts a request or a reply to JSON text. Returns `None` if it has no such form.
+type Show = fn(&Bytes) -> Option<String>;
+
+/// The functions that decode the writes of one service, and their replies.
+#[derive(Clone, Copy, Debug)]
+pub struct AuditForm {
+    request: Show,
+    reply: Show,
+    idempotency_key: fn(&[u8]) -> Option<&str>,
+}
+
+impl AuditForm {
+    /// The form that decodes nothing.
+    pub(crate) const OPAQUE: Self = Self::new(|_| None, |_| None);
+    /// The form of a service with an unknown encoding, which may be text.
+    pub(crate) const RAW: Self = Self::new(plain_text, plain_text);
+
+    /// Creates the form of a service without idempotency keys.
+    pub(crate) const fn new(request: Show, reply: Show) -> Self {
+        Self { request, reply, idempotency_key: |_| None }
+    }
+
+    pub(crate) fn typed<S: Service>() -> Self {
+        Self {
+            request: |request| to_json(&decode_request::<S::Request>(request)?.0).ok(),
+            reply: |reply| to_json(&decode_message::<S::Reply>(reply).ok()?).ok(),
+            idempotency_key: |request| decode_request::<S::Request>(request)?.1,
+        }
+    }
+}
+
+/// Formats any bytes as a request or a reply. What it cannot decode appears as `{"hex": …}`.
+#[derive(Debug)]
+pub(crate) struct Auditor {
+    form: AuditForm,
+}
+
+/// A write as an [`Auditor`] shows it.
+#[derive(Debug)]
+pub(crate) struct AuditedRequest {
+    /// JSON text without line breaks.
+    pub(crate) json: String,
+    pub(crate) idempotency_key: Option<String>,
+}
+
+impl Auditor {
+    pub(crate) fn new(form: AuditForm) -> Self {
+        Self { form }
+    }
+
+    pub(crate) fn request(&self, request: &Bytes) -> AuditedRequest {
+        let bytes = &request[..];
+        let key = catch_unwind(|| (self.form.idempotency_key)(bytes)).ok().flatten();
+        AuditedRequest {
+            json: show_or_hex(self.form.request, request),
+            idempotency_key: key.map(|key| key.strip_prefix(KEY_OF_SESSION).unwrap_or(key).to_owned()),
+        }
+    }
+
+    /// Returns a successful reply as JSON text without line breaks.
+    pub(crate) fn reply(&self, reply: &[u8]) -> String {
+        show_or_hex(self.form.reply, &Bytes::copy_from_slice(reply))
+    }
+}
+
+/// Returns `{"hex": …}`, the JSON form of bytes that are not text.
+pub fn hex(bytes: &[u8]) -> Value {
+    let mut digits = String::with_capacity(2 * bytes.len());
+    for byte in bytes {
+        _ = write!(digits, "{byte:02x}");
+    }
+    json!({ "hex": digits })
+}
+
+fn show_or_hex(show: Show, bytes: &Bytes) -> String {
+    // The log also has the requests that were refused because decoding them panics.
+    catch_unwind(|| show(bytes)).ok().flatten().unwrap_or_else(|| hex(bytes).to_string())
+}
+
+fn plain_text(bytes: &Bytes) -> Option<String> {
+    let text = str::from_utf8(bytes).ok()?;
+    // Small binary numbers are valid UTF-8 too.
+    if text.contains(|letter: char| letter.is_control() && !letter.is_ascii_whitespace()) {
+        return None;
+    }
+    to_json(&text).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeMap;
+
+    use hovercraft_core::service::{encode, with_key};
+    use hovercraft_core::{Class, Context, QueryContext};
+    use serde::{Deserialize, Serialize};
+
+    use super::*;
+
+    #[derive(Serialize, Deserialize)]
+    enum Request {
+        Pay(u128),
+        /// JSON has no form for the keys of this map.
+        Place(BTreeMap<(u8, u8), u8>),
+    }
+
+    #[derive(Serialize, Deserialize)]
+    struct Till;
+
+    impl Service for Till {
+        type Request = Request;
+        type Reply = Result<u64, String>;
+        type Event = ();
+
+        fn classify(_: &Request) -> Class {
+            Class::Write
+        }
+
+        fn apply(&mut self, _: Request, _: &mut Context<'_>) -> Self::Reply {
+            Ok(0)
+        }
+
+        fn query(&self, _: Request, _: &QueryContext) -> Self::Reply {
+            Ok(0)
+        }
+    }
+
+    #[test]
+    fn a_typed_write_keeps_all_digits_and_shows_its_key() {
+        let auditor = Auditor::new(AuditForm::typed::<Till>());
+        let pay = encode(&Request::Pay(u128::MAX));
+        assert_eq!(auditor.request(&pay).idempotency_key, None);
+
+        for key in ["order 7", "\0order 7"] {
+            let shown = auditor.request(&with_key(&pay, key));
+            assert_eq!(shown.json, r#"{"Pay":340282366920938463463374607431768211455}"#);
+            assert_eq!(shown.idempotency_key.as_deref(), Some("order 7"));
+        }
+        assert_eq!(auditor.reply(&encode(&Ok::<_, String>(u64::MAX))), r#"{"Ok":18446744073709551615}"#);
+    }
+
+    #[test]
+    fn what_has_no_json_form_is_hex() {
+        let typed = Auditor::new(AuditForm::typed::<Till>());
+        assert_eq!(typed.request(&Bytes::from_static(b"\xffa")).json, r#"{"hex":"ff61"}"#);
+        assert_eq!(typed.request(&encode(&Request::Place([((2, 3), 4)].into()))).json, r#"{"hex":"0101020304"}"#);
+        assert_eq!(typed.reply(b"\x09"), r#"{"hex":"09"}"#);
+
+        let panicking = Auditor::new(AuditForm::new(|_| panic!("a bug in a decoder"), |_| None));
+        assert_eq!(panicking.request(&Bytes::from_static(b"a")).json, r#"{"hex":"61"}"#);
+    }
+
+    #[test]
+    fn raw_bytes_are_a_string_if_they_are_text() {
+        let raw = Auditor::new(AuditForm::RAW);
+        assert_eq!(raw.reply(b"add 3\n"), r#""add 3\n""#);
+        assert_eq!(raw.reply(&[0, 3]), r#"{"hex":"0003"}"#);
+    }
+}
