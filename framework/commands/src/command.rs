@@ -93,33 +93,33 @@ impl ClientArgs {
     /// # Errors
     /// As for [`connect`](Self::connect).
     pub fn connect_with(&self, change: impl FnOnce(&mut ClientOptions)) -> Result<Connection, Failure> {
-        self.try_connect_with(|options| {
-            change(options);
-            Ok(())
-        })
+        let (mut options, left) = within(self.timeout, || self.options())?;
+        options.timeout = left;
+        change(&mut options);
+        Connection::open(&options)
     }
 
     /// Connects to the cluster as a client of the service `app`. A cluster that runs a different
     /// service refuses this client.
     pub(crate) fn connect_as(&self, app: &AnyApp) -> Result<Connection, Failure> {
-        self.try_connect_with(|options| app.introduce(options))
-    }
+        let (mut config, left) = within(self.timeout, || self.cluster.load_within(self.timeout))?;
+        // The nodes do the same, which may raise the size limits of requests and replies.
+        (app.configure)(&mut config);
 
-    fn try_connect_with(
-        &self,
-        change: impl FnOnce(&mut ClientOptions) -> Result<(), Failure>,
-    ) -> Result<Connection, Failure> {
-        let (mut options, left) = within(self.timeout, || self.options())?;
-        options.timeout = left;
-        change(&mut options)?;
-        if options.trace_one_in != 0 {
-            crate::logging::subscribe(tracing::Level::WARN.into());
-        }
-        Ok(Connection { client: Client::connect(&options)? })
+        let mut options = ClientOptions { timeout: left, ..config.client_options() };
+        app.introduce(&mut options)?;
+        Connection::open(&options)
     }
 }
 
 impl Connection {
+    fn open(options: &ClientOptions) -> Result<Self, Failure> {
+        if options.trace_one_in != 0 {
+            crate::logging::subscribe(tracing::Level::WARN.into());
+        }
+        Ok(Self { client: Client::connect(options)? })
+    }
+
     /// Sends a request, and waits for the reply.
     ///
     /// # Errors
