@@ -295,11 +295,6 @@ impl AnyApp {
         Offline::new(self.offline_config(config), &self.name, &self.factory)
     }
 
-    /// Returns a request as text, if the service has such a form.
-    pub(crate) fn show_request(&self, request: &[u8]) -> Option<String> {
-        (self.show_request)(request)
-    }
-
     /// Returns the first of `apps` that can load `state`, the stored state of `node`. Also returns
     /// the description of that app's service: its name, version and type schemas. If an app has the
     /// same name as the service in `state`, only that app is tried.

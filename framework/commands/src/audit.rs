@@ -2,7 +2,6 @@
 //!
 //! The results are JSON texts, because a `serde_json::Value` cannot hold a 128-bit integer.
 
-use std::fmt::Write as _;
 use std::panic::catch_unwind;
 
 use bytes::Bytes;
@@ -10,6 +9,7 @@ use hovercraft_core::Service;
 use hovercraft_core::service::{KEY_OF_SESSION, decode_message, decode_request};
 use serde_json::{Value, json};
 
+use crate::output::to_hex;
 use crate::runnable::to_json;
 
 /// Converts a request or a reply to JSON text. Returns `None` if it has no such form.
@@ -79,11 +79,7 @@ impl Auditor {
 
 /// Returns `{"hex": …}`, the JSON form of bytes that are not text.
 pub fn hex(bytes: &[u8]) -> Value {
-    let mut digits = String::with_capacity(2 * bytes.len());
-    for byte in bytes {
-        _ = write!(digits, "{byte:02x}");
-    }
-    json!({ "hex": digits })
+    json!({ "hex": to_hex(bytes) })
 }
 
 fn show_or_hex(show: Show, bytes: &Bytes) -> String {

@@ -57,8 +57,11 @@ impl TrustArgs {
         let sources: Vec<_> = if self.key.is_empty() { vec![config.key_source()] } else { named.collect() };
 
         // The configuration may be that of an unrelated cluster, so `insecure` does not imply trust.
-        let load = |source: &KeySource| source.peek().map_err(Failure::new)?.ok_or_else(|| no_key(source));
-        Ok(Trust::SignedWith(sources.iter().map(load).collect::<Result<_, _>>()?))
+        let load = |source: KeySource| -> Result<_, Failure> {
+            let keys = source.peek().map_err(Failure::new)?.ok_or_else(|| no_key(&source))?;
+            Ok(TrustedKey { source, keys })
+        };
+        Ok(Trust::SignedWith(sources.into_iter().map(load).collect::<Result<_, _>>()?))
     }
 }
 
@@ -66,23 +69,50 @@ impl TrustArgs {
 pub(crate) enum Trust {
     Everything,
     /// Those that are signed with one of these keys. There is at least one.
-    SignedWith(Vec<Keys>),
+    SignedWith(Vec<TrustedKey>),
+}
+
+/// A loaded key file.
+pub(crate) struct TrustedKey {
+    source: KeySource,
+    keys: Keys,
+}
+
+impl Trust {
+    /// Verifies the backup at `path`, and returns `config` with the key file that has signed it. The
+    /// writes of a service may depend on that key: Redis derives the order of its hash tables from it.
+    pub(crate) fn config_for(&self, path: &Path, config: &ClusterConfig) -> Result<ClusterConfig, ArchiveError> {
+        let mut config = config.clone();
+        if let Some(KeySource::File(key_file)) = self.signer_of(path)? {
+            config.key_file = Some(key_file.clone());
+            config.insecure = false;
+        }
+        Ok(config)
+    }
+
+    /// Returns the key that has signed the backup at `path`, or `None` if everything is trusted.
+    fn signer_of(&self, path: &Path) -> Result<Option<&KeySource>, ArchiveError> {
+        let Self::SignedWith(trusted) = self else { return Ok(None) };
+        let verify = |key: &TrustedKey| key.keys.verify_backup(path);
+
+        let (last, others) = trusted.split_last().expect("there is at least one key");
+        match others.iter().find(|key| verify(key).is_ok()) {
+            Some(key) => Ok(Some(&key.source)),
+            None => verify(last).map(|()| Some(&last.source)).map_err(key_error),
+        }
+    }
 }
 
 impl Verifier for Trust {
     fn accepts_segment(&self, contents: &[u8], signature: &Signature) -> bool {
         match self {
             Self::Everything => true,
-            Self::SignedWith(keys) => keys.iter().any(|keys| keys.verify_segment(contents, signature)),
+            Self::SignedWith(trusted) => trusted.iter().any(|key| key.keys.verify_segment(contents, signature)),
         }
     }
 
     fn verify_backup(&self, path: &Path) -> Result<(), ArchiveError> {
-        let Self::SignedWith(keys) = self else { return Ok(()) };
-        let verified = keys[1..]
-            .iter()
-            .fold(keys[0].verify_backup(path), |so_far, other| so_far.or_else(|_| other.verify_backup(path)));
-        verified.map_err(key_error)
+        self.signer_of(path).map(drop)
     }
 }
 

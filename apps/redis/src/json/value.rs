@@ -1,6 +1,7 @@
 //! Conversions between RESP and JSON values.
 
 use hovercraft_commands::audit::hex;
+use hovercraft_commands::output::from_hex;
 use serde_json::{Value, json};
 
 use crate::resp::read;
@@ -18,15 +19,10 @@ pub(super) fn argument(value: &Value) -> Result<Vec<u8>, String> {
     let bytes = match value {
         Value::String(text) => Some(text.clone().into_bytes()),
         Value::Number(number) => Some(number.to_string().into_bytes()),
-        Value::Object(fields) if fields.len() == 1 => value["hex"].as_str().and_then(from_hex),
+        Value::Object(fields) if fields.len() == 1 => value["hex"].as_str().and_then(|digits| from_hex(digits).ok()),
         _ => None,
     };
     bytes.ok_or_else(|| format!(r#"the argument {value} is not a string, a number, or like {{"hex": "00ff"}}"#))
-}
-
-fn from_hex(digits: &str) -> Option<Vec<u8>> {
-    let digit = |byte: &u8| char::from(*byte).to_digit(16).map(|digit| digit as u8);
-    digits.as_bytes().chunks(2).map(|pair| Some(digit(&pair[0])? << 4 | digit(pair.get(1)?)?)).collect()
 }
 
 /// Converts consecutive replies in RESP2 or RESP3. Returns `None` if one is malformed or too deep.

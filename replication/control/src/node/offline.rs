@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use hovercraft_archive::{ArchiveError, Replay};
 use hovercraft_config::ClusterConfig;
-use hovercraft_core::applier::{Applier, LocalAnswer, LocalQuery, LocalReadId, Work};
+use hovercraft_core::applier::Applier;
 use hovercraft_core::client::CallError;
 use hovercraft_core::id::NodeId;
 use hovercraft_core::node::service_of_snapshot;
@@ -86,7 +86,7 @@ impl Offline {
     }
 
     /// Loads `backup`, read from the file `path`, and returns the reply to the read `request`. The service
-    /// sees the context of a local read at the backup's last entry.
+    /// sees an operator without a session, at the backup's last entry.
     ///
     /// # Errors
     /// See [`OfflineError`]. The request is checked before the state is loaded.
@@ -96,7 +96,7 @@ impl Offline {
             self.check_request(&*service, &backup, &request)?;
 
             let directory = if peek_tables(&mut backup)? { directory_for_tables()? } else { None };
-            query(self.load(service, path, backup, directory.as_ref())?.into_applier(), request)
+            query(self.load(service, path, backup, directory.as_ref())?.into_applier(), &request)
         };
         on_service_stack(read).map_err(OfflineError::Thread)?
     }
@@ -145,17 +145,11 @@ fn directory_for_tables() -> Result<Option<TemporaryDirectory>, StorageError> {
         .map_err(|error| io_error_at(&std::env::temp_dir(), error))
 }
 
-fn query(mut applier: Applier, request: Bytes) -> Result<Bytes, OfflineError> {
-    let work = Work::LocalRead { id: LocalReadId(0), query: LocalQuery::Request(request) };
-    applier.handle(work, &mut |_, _| {}).expect("only a log entry can halt the service");
+fn query(mut applier: Applier, request: &Bytes) -> Result<Bytes, OfflineError> {
+    let reply = applier.read_as_operator(request);
     // A failed read of a table looks like a panic of the service.
     if let Some(store) = applier.store() {
         store.check()?;
     }
-
-    let reply = applier.take_local_replies().next().expect("a local read always has a result");
-    match reply.result.map_err(CallError::from)? {
-        LocalAnswer::Reply(reply) => Ok(reply),
-        LocalAnswer::Metrics(_) => unreachable!("a request is answered with a reply"),
-    }
+    Ok(reply.map_err(CallError::from)?)
 }

@@ -3,7 +3,6 @@
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use hovercraft_archive::Verifier as _;
 use hovercraft_config::ClusterConfig;
 use hovercraft_control::node::OfflineError;
 use hovercraft_core::storage::StorageError;
@@ -49,7 +48,7 @@ impl Source {
         }
 
         let config = client.config_or_default()?;
-        args.trust.load(&config)?.verify_backup(path).map_err(Failure::new)?;
+        let config = args.trust.load(&config)?.config_for(path, &config).map_err(Failure::new)?;
         let backup = latest(path)?;
         backups::mention_later_entries(path, &backup);
         Ok(Some(Self { backup, config }))

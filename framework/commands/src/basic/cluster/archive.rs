@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Duration;
 
-use hovercraft_archive::{Archive, ArchiveError, History, Replay, Target, Verifier as _};
+use hovercraft_archive::{Archive, ArchiveError, History, Replay, Target};
 use hovercraft_config::ClusterConfig;
 use hovercraft_core::node::service_of_snapshot;
 use hovercraft_core::storage::StorageError;
@@ -99,14 +99,15 @@ impl Reader {
     ) -> Result<T, Failure> {
         const ADVICE: &str = "To start from an earlier base backup, move this one out of the directory.";
 
-        self.trust.verify_backup(&base.path).map_err(|error| Failure::new(error).todo(ADVICE))?;
+        let config =
+            self.trust.config_for(&base.path, &self.config).map_err(|error| Failure::new(error).todo(ADVICE))?;
         let failed = |error| backups::load_failure(base, &self.stop, &error);
         let opened = backups::open(base, &self.stop).map_err(failed)?;
 
         let service = service_of_snapshot(&opened.meta);
         let service = service.ok_or_else(|| Failure::new(ArchiveError::Format(base.path.clone())))?;
         let app = catalog().find_app(service.name()).ok_or_else(|| Failure::usage("this binary has no service"))?;
-        app.offline(&self.config).replay(&base.path, opened, |replay| work(app, replay)).map_err(failed)?
+        app.offline(&config).replay(&base.path, opened, |replay| work(app, replay)).map_err(failed)?
     }
 }
 

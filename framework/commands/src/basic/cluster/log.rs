@@ -1,19 +1,22 @@
 //! `hovercraft cluster log`: the audit trail in an archive.
 
+use std::fmt::Display;
+use std::io::Write as _;
 use std::ops::{ControlFlow, RangeInclusive};
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use hovercraft_archive::{ArchiveError, Executed, History, Observer, Target};
-use hovercraft_core::applier::Effect;
+use hovercraft_core::applier::{Committed, Effect};
 use hovercraft_core::log::entry::EntryKind;
+use hovercraft_core::service::Reply;
 use hovercraft_core::{ClusterId, LogIndex, Membership, Settings, UnixTime};
-use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::archive::{ArchiveArgs, Point, Reader, range_table, replay_failure};
 use crate::any_app::AnyApp;
-use crate::output::{Failure, has_stdout_failed, say, say_bytes, tell, to_hex};
+use crate::audit::Auditor;
+use crate::output::{Failure, has_stdout_failed, say, say_bytes, tell};
 
 /// List what an archive can recover, or print its writes.
 ///
@@ -107,7 +110,9 @@ fn print_entries(
 ) -> Result<(), Failure> {
     let base = history.base_for(Target::Entry(entries.start() - 1)).map_err(Failure::new)?;
     reader.with_base(base, |app, mut replay| {
-        let mut printer = Printer { app, cluster: history.cluster(), filter, lines: Vec::new(), stop: &reader.stop };
+        let auditor = app.auditor(&replay.applier().settings().service);
+        let mut printer =
+            Printer { app, auditor, cluster: history.cluster(), filter, lines: Vec::new(), stop: &reader.stop };
         let replayed = replay.run(history, Target::Entry(*entries.end()), &reader.trust, &mut printer);
         printer.flush();
 
@@ -159,26 +164,36 @@ impl Filter {
     }
 }
 
-/// One line of output. Its fields appear in this order.
-#[derive(Serialize)]
-struct Line {
-    cluster: String,
-    entry: LogIndex,
-    time: UnixTime,
-    #[serde(flatten)]
-    event: Event,
-}
+/// One line of output: a JSON object whose fields keep their order, and may be JSON text already.
+struct Line<'a>(&'a mut Vec<u8>);
 
-#[derive(Serialize)]
-#[serde(untagged)]
-enum Event {
-    Write { key: u32, from: String, effect: &'static str, request: Value },
-    Settings { effect: &'static str, settings: Value },
-    Members { effect: &'static str, members: Value },
+impl<'a> Line<'a> {
+    fn start(to: &'a mut Vec<u8>, cluster: ClusterId, executed: &Executed<'_>) -> Self {
+        _ = write!(to, r#"{{"cluster":"{cluster}""#);
+        let mut line = Self(to);
+        line.field("entry", executed.operation.index);
+        line.field("time", json!(executed.time));
+        line
+    }
+
+    /// Appends a field whose value displays as JSON.
+    fn field(&mut self, name: &str, json: impl Display) {
+        _ = write!(self.0, r#","{name}":{json}"#);
+    }
+
+    fn text(&mut self, name: &str, text: &str) {
+        self.field(name, Value::from(text));
+    }
+
+    fn end(self) {
+        self.0.extend_from_slice(b"}\n");
+    }
 }
 
 struct Printer<'a> {
     app: &'a AnyApp,
+    /// Decodes the writes of the version that is active at the current entry.
+    auditor: Auditor,
     cluster: ClusterId,
     filter: &'a Filter,
     lines: Vec<u8>,
@@ -186,27 +201,36 @@ struct Printer<'a> {
 }
 
 impl Printer<'_> {
-    fn event(&self, Executed { operation, effect, .. }: &Executed<'_>) -> Option<Event> {
-        let entry = &operation.entry;
-        match entry.kind {
-            EntryKind::Request if !entry.read_only => {
-                let text = self.app.show_request(&operation.body);
-                let request = match text {
-                    Some(text) => serde_json::from_str(&text).unwrap_or(Value::String(text)),
-                    None => json!({ "hex": to_hex(&operation.body) }),
-                };
-                let from = entry.request.client.to_string();
-                Some(Event::Write { key: entry.request.key, from, effect: name_of(*effect), request })
-            }
-            EntryKind::Settings => Some(Event::Settings {
-                effect: "settings",
-                settings: settings_json(&Settings::parse(&operation.body)?),
-            }),
-            EntryKind::Membership => {
-                Some(Event::Members { effect: "members", members: members_json(&Membership::parse(&operation.body)?) })
-            }
-            _ => None,
+    fn print_write(&mut self, executed: &Executed<'_>) {
+        let Executed { operation, effect, reply, .. } = *executed;
+        let request = self.auditor.request(&operation.body);
+
+        let mut line = Line::start(&mut self.lines, self.cluster, executed);
+        line.field("key", operation.entry.request.key);
+        line.text("from", &operation.entry.request.client.to_string());
+        line.text("effect", name_of(effect, reply));
+        if let Some(key) = &request.idempotency_key {
+            line.text("idempotency_key", key);
         }
+        line.field("request", request.json);
+
+        // After any other effect, `reply` is that of an earlier operation.
+        if matches!(effect, Effect::Wrote | Effect::Refused | Effect::Skipped) {
+            if reply.failed() || reply.refused() {
+                line.text("error", &String::from_utf8_lossy(reply.as_bytes()));
+            } else {
+                line.field("reply", self.auditor.reply(reply.as_bytes()));
+            }
+        }
+        line.end();
+    }
+
+    /// Prints a change of the settings or the members. `name` is both its effect and its field.
+    fn print_change(&mut self, executed: &Executed<'_>, name: &str, value: &Value) {
+        let mut line = Line::start(&mut self.lines, self.cluster, executed);
+        line.text("effect", name);
+        line.field(name, value);
+        line.end();
     }
 
     fn flush(&mut self) {
@@ -219,13 +243,22 @@ impl Printer<'_> {
 
 impl Observer for Printer<'_> {
     fn executed(&mut self, executed: &Executed<'_>) {
-        if self.filter.accepts(executed)
-            && let Some(event) = self.event(executed)
-        {
-            let cluster = self.cluster.to_string();
-            let line = Line { cluster, entry: executed.operation.index, time: executed.time, event };
-            serde_json::to_writer(&mut self.lines, &line).expect("a line has only strings as keys");
-            self.lines.push(b'\n');
+        const CHECKED: &str = "the replay has parsed this entry";
+
+        let Committed { entry, body, .. } = executed.operation;
+        match entry.kind {
+            EntryKind::Request if !entry.read_only && self.filter.accepts(executed) => self.print_write(executed),
+            EntryKind::Settings => {
+                let settings = Settings::parse(body).expect(CHECKED);
+                self.auditor = self.app.auditor(&settings.service);
+                if self.filter.accepts(executed) {
+                    self.print_change(executed, "settings", &settings_json(&settings));
+                }
+            }
+            EntryKind::Membership if self.filter.accepts(executed) => {
+                self.print_change(executed, "members", &members_json(&Membership::parse(body).expect(CHECKED)));
+            }
+            _ => {}
         }
     }
 
@@ -236,8 +269,11 @@ impl Observer for Printer<'_> {
     }
 }
 
-fn name_of(effect: Effect) -> &'static str {
+fn name_of(effect: Effect, reply: &Reply) -> &'static str {
     match effect {
+        // The applier has called the service, which has not executed the request.
+        Effect::Wrote if reply.is_repeated() => "duplicate",
+        Effect::Wrote if reply.refused() => "refused",
         Effect::Wrote => "wrote",
         Effect::Duplicate => "duplicate",
         Effect::Refused => "refused",
@@ -267,4 +303,51 @@ fn members_json(membership: &Membership) -> Value {
         json!({ "node": id.node().0, "role": member.role.name(), "requests": member.addresses.requests.to_string() })
     });
     members.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use hovercraft_core::service::{Effects, IntoStateMachine as _, encode, with_key};
+    use hovercraft_core::{Class, Context, QueryContext, Service, StateMachine as _};
+    use serde::{Deserialize, Serialize};
+
+    use super::*;
+
+    #[derive(Default, Serialize, Deserialize)]
+    struct Sum(u32);
+
+    impl Service for Sum {
+        type Request = u32;
+        type Reply = u32;
+        type Event = ();
+
+        fn classify(_: &u32) -> Class {
+            Class::Write
+        }
+
+        fn apply(&mut self, amount: u32, _: &mut Context<'_>) -> u32 {
+            self.0 += amount;
+            self.0
+        }
+
+        fn query(&self, _: u32, _: &QueryContext) -> u32 {
+            self.0
+        }
+    }
+
+    #[test]
+    fn a_write_that_the_service_has_not_executed_is_not_reported_as_written() {
+        let mut sum = Sum::default().into_state_machine();
+        let mut effect_of = |amount: u32, key: &str| {
+            let mut effects = Effects::default();
+            let mut reply = Reply::new(1000);
+            let request = with_key(&encode(&amount), key);
+            sum.apply(&request, &mut Context::new(QueryContext::at(1), &mut effects), &mut reply);
+            name_of(Effect::Wrote, &reply)
+        };
+        assert_eq!(effect_of(3, "a"), "wrote");
+        assert_eq!(effect_of(3, "a"), "duplicate");
+        assert_eq!(effect_of(4, "a"), "refused");
+        assert_eq!(effect_of(3, "b"), "wrote");
+    }
 }
