@@ -71,23 +71,24 @@ impl Archive {
 
     /// Deletes the files that no recovery to `cutoff` or later needs. The caller holds the directory's lock.
     ///
-    /// The newest base of each cluster stays, until `current`, the cluster that is being backed up, has
-    /// one of its own.
+    /// The newest base of a cluster stays until `current`, the cluster that is being backed up, has a base
+    /// from before `cutoff`. An idle cluster writes no files, so their age does not tell when it ended.
     ///
     /// # Errors
     /// A file cannot be deleted.
     pub fn prune(&self, cutoff: UnixTime, current: Option<ClusterId>) -> Result<(), StorageError> {
-        let is_replaced =
-            current.and_then(|current| self.history(current)).is_some_and(|current| !current.bases().is_empty());
+        let is_old = |base: &Backup| written_at(base).is_some_and(|written| written <= cutoff);
+        let successor = current.and_then(|current| self.history(current));
+        let is_replaced = successor.is_some_and(|successor| successor.bases().iter().any(is_old));
+
         for history in &self.histories {
             let is_expired = history.newest_time().is_some_and(|time| time <= cutoff)
                 && history.bases().iter().all(|base| base.label.is_some());
-            let is_old = |base: &&Backup| written_at(base).is_some_and(|written| written <= cutoff);
 
             if Some(history.cluster()) != current && is_replaced && is_expired {
                 history.remove_before(LogIndex::MAX)?;
                 remove_file(&self.files, history.directory())?;
-            } else if let Some(oldest_needed) = history.bases().iter().rfind(is_old) {
+            } else if let Some(oldest_needed) = history.bases().iter().rfind(|base| is_old(base)) {
                 history.remove_before(oldest_needed.info.index)?;
             }
         }

@@ -125,31 +125,24 @@ impl History {
 
     /// Returns a range of entries that includes all whose times are within `times`. It is empty if
     /// there are none.
-    pub fn entries_during(&self, times: &RangeInclusive<UnixTime>) -> RangeInclusive<LogIndex> {
-        let mut first = LogIndex::MAX;
-        let mut last = 0;
-        // A gap, or a segment that cannot be read, may have any time between those of its neighbours.
-        let mut known_index = self.bases.first().map_or(0, |base| base.info.index);
-        let mut known_time = UnixTime::EPOCH;
-        for header in self.headers() {
-            let follows_gap = header.first > known_index + 1;
-            if follows_gap && known_time <= *times.end() && header.first_time() >= *times.start() {
-                first = first.min(known_index + 1);
-                last = last.max(header.first - 1);
-            }
-            if header.first_time() <= *times.end() && header.last_time() >= *times.start() {
-                first = first.min(header.first);
-                last = last.max(header.last);
-            }
-            known_index = known_index.max(header.last);
-            known_time = header.last_time();
-        }
+    ///
+    /// # Errors
+    /// A segment that limits the range is damaged or not authentic.
+    pub fn entries_during(
+        &self,
+        times: &RangeInclusive<UnixTime>,
+        verifier: &dyn Verifier,
+    ) -> Result<RangeInclusive<LogIndex>, ArchiveError> {
+        let sides: Vec<_> = self.headers().map(|(segment, header)| (segment, header.compare_with(times))).collect();
+        let last_earlier = sides.iter().take_while(|(_, side)| side.is_lt()).last().map(|(segment, _)| *segment);
+        let first_later = sides.iter().rev().take_while(|(_, side)| side.is_gt()).last().map(|(segment, _)| *segment);
 
-        if known_index < self.last() && known_time <= *times.end() {
-            first = first.min(known_index + 1);
-            last = self.last();
+        // A changed header must not hide entries from an audit.
+        for limit in last_earlier.into_iter().chain(first_later) {
+            self.read(limit, verifier)?;
         }
-        first..=last
+        let first = last_earlier.map_or(1, |segment| segment.last + 1);
+        Ok(first..=first_later.map_or(self.last(), |segment| segment.first - 1))
     }
 
     /// Returns the client keys that were revoked when the newest segment was written.
@@ -228,7 +221,7 @@ impl History {
 
     /// Returns the entries among which is the last one that is not after `time`.
     fn locate(&self, time: UnixTime) -> Result<RangeInclusive<LogIndex>, ArchiveError> {
-        let mut headers = self.headers();
+        let mut headers = self.headers().map(|(_, header)| header);
         let Some(found) = headers.find(|header| header.last_time() > time) else {
             // The archiver may have been dead since its last entry, so nothing is known about later times.
             let last = self.last();
@@ -245,10 +238,9 @@ impl History {
     }
 
     /// Iterates over the headers that can be read and match their file names.
-    fn headers(&self) -> impl Iterator<Item = Header> {
-        self.segments.iter().filter_map(|segment| {
-            segment.peek(&self.files).filter(|header| header.first == segment.first && header.last == segment.last)
-        })
+    fn headers(&self) -> impl Iterator<Item = (&SegmentFile, Header)> {
+        let peeked = self.segments.iter().filter_map(|segment| Some((segment, segment.peek(&self.files)?)));
+        peeked.filter(|(segment, header)| header.first == segment.first && header.last == segment.last)
     }
 
     fn time_of_segment_end(&self, last: LogIndex) -> Option<UnixTime> {

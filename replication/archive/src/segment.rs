@@ -8,8 +8,10 @@
 //! | 4 | CRC-32 of all preceding bytes |
 //! | 32 | [`Signature`] of all preceding bytes |
 
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
 use std::io;
+use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 
 use bytes::{Buf, BufMut, Bytes};
@@ -52,8 +54,7 @@ pub(crate) struct Header {
     pub(crate) previous_term: Term,
     /// Time of the first entry. Times never decrease within a segment.
     ///
-    /// The times in headers only guide a search. They are estimates if the archiver started on older
-    /// entries, so a replay decides by the clock in the replicated state.
+    /// The times in headers only guide a search. A replay decides by the clock in the replicated state.
     #[prost(uint64, tag = "5")]
     pub(crate) first_time_ns: u64,
     /// The clock after the last entry.
@@ -68,6 +69,10 @@ pub(crate) struct Header {
     /// The client keys that were revoked when the segment was written.
     #[prost(fixed32, repeated, tag = "9")]
     pub(crate) revoked: Vec<u32>,
+    /// The times of the entries before this index may be too late. The archiver fetched them without
+    /// knowing the clock's offset at the time, which grows whenever the cluster is down.
+    #[prost(uint64, tag = "10")]
+    pub(crate) exact_from: LogIndex,
 }
 
 impl Header {
@@ -77,6 +82,17 @@ impl Header {
 
     pub(crate) fn last_time(&self) -> UnixTime {
         self.clock.now()
+    }
+
+    /// Returns `Less` if all entries precede `times`, `Greater` if all follow them, and else `Equal`.
+    pub(crate) fn compare_with(&self, times: &RangeInclusive<UnixTime>) -> Ordering {
+        if self.last_time() < *times.start() {
+            Ordering::Less
+        } else if self.first_time() > *times.end() && self.first >= self.exact_from {
+            Ordering::Greater
+        } else {
+            Ordering::Equal
+        }
     }
 }
 

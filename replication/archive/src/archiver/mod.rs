@@ -318,7 +318,7 @@ impl Archiver {
 
         let following = self.following.as_mut().expect("it was just started");
         following.tail.observe(&leader_status);
-        following.schedule.set_version_since(leader_status.version_since);
+        following.schedule.raise_base_min(leader_status.base_min);
         self.append(asked_at, &batch)?;
         Ok(self.track(Moment { at: asked_at, executed: leader_status.executed }, &batch))
     }

@@ -21,8 +21,8 @@ pub(super) struct Schedule {
     /// Index of the entry at which the tail started. No gap follows it.
     start: LogIndex,
     bytes_since_base: u64,
-    /// The last entry that has changed the version of the service or of the formats.
-    version_since: LogIndex,
+    /// See [`LogStatus::base_min`](hovercraft_core::admin::LogStatus::base_min).
+    base_min: LogIndex,
     failures: u32,
     retry_at: Instant,
 }
@@ -44,7 +44,7 @@ impl Schedule {
             time: written_at(base).unwrap_or(UnixTime::EPOCH),
         });
         let bytes_since_base = base.map_or(0, |base| history.bytes_after(base.index));
-        Self { base, start, bytes_since_base, version_since: 0, failures: 0, retry_at: Instant::ZERO }
+        Self { base, start, bytes_since_base, base_min: 0, failures: 0, retry_at: Instant::ZERO }
     }
 
     /// Whether a replay from some base reaches the tail.
@@ -56,8 +56,8 @@ impl Schedule {
         self.bytes_since_base += len as u64;
     }
 
-    pub(super) fn set_version_since(&mut self, index: LogIndex) {
-        self.version_since = index;
+    pub(super) fn raise_base_min(&mut self, index: LogIndex) {
+        self.base_min = self.base_min.max(index);
     }
 
     /// Returns why a base is due at `now`, if it is.
@@ -67,9 +67,8 @@ impl Schedule {
         }
         let Some(base) = self.base else { return Some("the newest entries have no base") };
 
-        if base.index < self.version_since {
-            // Later builds may be unable to load the previous version.
-            Some("the version has changed")
+        if base.index < self.base_min {
+            Some("the version has changed, or the replicas have differed")
         } else if self.bytes_since_base > base.len.max(config.base_bytes_min) {
             Some("the entries since the last base are larger than it")
         } else if tail.fetched() > base.index && tail.time().since(base.time) >= config.base_interval {

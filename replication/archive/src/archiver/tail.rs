@@ -37,7 +37,9 @@ impl Tail {
         let Some(file) = history.last_segment() else { return Ok(None) };
         // An archiver with an operator's key could not verify the signature.
         let segment = history.read(file, &Unsigned)?;
-        Ok(Some(Self::new(history, file.last, segment.term_at(file.last), segment.header().clock)))
+        let mut tail = Self::new(history, file.last, segment.term_at(file.last), segment.header().clock);
+        tail.header.exact_from = segment.header().exact_from;
+        Ok(Some(tail))
     }
 
     /// Continues after `base`. `status` is the leader's.
@@ -45,7 +47,9 @@ impl Tail {
         // The present floor of the clock would hide the times of older entries.
         let floor = history.newest_time_of_entries().unwrap_or(UnixTime::EPOCH);
         let clock = LogClock::new(AgreedClock { floor, ..status.clock.agreed() }, Instant::ZERO);
-        Self::new(history, base.info.index, base.info.term, clock)
+        let mut tail = Self::new(history, base.info.index, base.info.term, clock);
+        tail.header.exact_from = status.executed + 1;
+        tail
     }
 
     /// Continues after the entry with this index and term.

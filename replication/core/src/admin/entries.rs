@@ -70,9 +70,10 @@ pub struct LogStatus {
     /// The clock after the last executed entry.
     #[prost(message, required, tag = "5")]
     pub clock: LogClock,
-    /// See [`Settings::version_since`](crate::Settings::version_since).
+    /// A replay from a backup before this index may fail. The version changed there, which later builds
+    /// may be unable to repeat, or the replicas agreed on a state again after they had differed.
     #[prost(uint64, tag = "6")]
-    pub version_since: LogIndex,
+    pub base_min: LogIndex,
     /// The newest state hash that a quorum has confirmed to this node.
     #[prost(message, optional, tag = "7")]
     pub hash: Option<ConfirmedHash>,

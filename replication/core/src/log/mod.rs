@@ -280,6 +280,11 @@ impl Log {
         self.get(index).or_else(|| self.is_only_in_journal(index).then(|| self.read_cache.get(index)).flatten())
     }
 
+    /// Like [`read`](Self::read), but never requests a read.
+    pub(crate) fn get_cached(&self, index: LogIndex) -> Option<&LogRecord> {
+        if self.is_only_in_journal(index) { self.read_cache.peek(index) } else { self.get(index) }
+    }
+
     /// Whether the journal has the entry at `index`, and the log in memory does not.
     pub fn is_only_in_journal(&self, index: LogIndex) -> bool {
         (self.oldest()..self.first()).contains(&index)

@@ -75,6 +75,11 @@ impl ReadCache {
         run.records.get(at)
     }
 
+    /// Returns the cached entry at `index`, and requests no read.
+    pub(super) fn peek(&self, index: LogIndex) -> Option<&LogRecord> {
+        self.run_of(index).map(|run| &run.records[(index - run.first) as usize])
+    }
+
     /// Whether the queue of requests to read from the journal is full, so that a further request
     /// would be dropped.
     pub(super) fn is_full(&self) -> bool {

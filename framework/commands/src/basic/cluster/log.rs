@@ -56,7 +56,8 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let reader = args.archive.reader()?;
     let mut first_gap = None;
     for history in histories {
-        let gap = print_history(history, &Filter::new(args, history), &reader).map_err(Failure::ending_stream)?;
+        let filter = Filter::new(args, history, &reader).map_err(Failure::new)?;
+        let gap = print_history(history, &filter, &reader).map_err(Failure::ending_stream)?;
         first_gap = first_gap.or(gap);
     }
     first_gap.map_or(Ok(ExitCode::SUCCESS), |gap| Err(gap.ending_stream()))
@@ -81,7 +82,23 @@ fn list_ranges(histories: &[History], as_json: bool) {
 
 /// Prints the selected entries that can be replayed. Returns the failure for the first gap among them.
 fn print_history(history: &History, filter: &Filter, reader: &Reader) -> Result<Option<Failure>, Failure> {
+    let cluster = history.cluster();
     let ranges = history.ranges();
+    let Some(oldest) = ranges.first() else {
+        return Ok(Some(Failure::new(format!(
+            "the entries of cluster {cluster} have no base backup to replay them on"
+        ))));
+    };
+    if filter.starts_before(oldest.first + 1) {
+        tell(format_args!(
+            "note: the archive has the writes of cluster {cluster} only from entry {} on",
+            oldest.first + 1
+        ));
+    }
+    if filter.ends_after(history.last()) {
+        tell(format_args!("note: the archive of cluster {cluster} ends with entry {}", history.last()));
+    }
+
     let mut first_gap = None;
     for (position, range) in ranges.iter().enumerate() {
         // A base contains the effect of its last entry, but not the request.
@@ -124,10 +141,12 @@ struct Filter {
     entries: RangeInclusive<LogIndex>,
     times: RangeInclusive<UnixTime>,
     client_key: Option<u32>,
+    has_start: bool,
+    has_end: bool,
 }
 
 impl Filter {
-    fn new(args: &Args, history: &History) -> Self {
+    fn new(args: &Args, history: &History, reader: &Reader) -> Result<Self, ArchiveError> {
         const LATEST: UnixTime = UnixTime::from_nanos(u64::MAX);
 
         let since = args.since.map(|point| point.target_in(history));
@@ -139,11 +158,23 @@ impl Filter {
             entries: index(since).unwrap_or(0)..=index(until).unwrap_or(LogIndex::MAX),
             times: time(since).unwrap_or(UnixTime::EPOCH)..=time(until).unwrap_or(LATEST),
             client_key: args.client_key,
+            has_start: since.is_some(),
+            has_end: args.until.is_some_and(|point| point != Point::End),
         };
         if time(since).is_some() || time(until).is_some() {
-            filter.entries = filter.among(history.entries_during(&filter.times));
+            filter.entries = filter.among(history.entries_during(&filter.times, &reader.trust)?);
         }
-        filter
+        Ok(filter)
+    }
+
+    /// Whether the user has named a start that may precede the entry `first`.
+    fn starts_before(&self, first: LogIndex) -> bool {
+        self.has_start && *self.entries.start() < first && !self.entries.is_empty()
+    }
+
+    /// Whether the user has named an end that may follow the entry `last`.
+    fn ends_after(&self, last: LogIndex) -> bool {
+        self.has_end && *self.entries.end() >= last
     }
 
     /// Returns those of `entries` that may have a selected line.

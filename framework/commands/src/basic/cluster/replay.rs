@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use hovercraft_archive::{ArchiveError, History, Observer, Replay, Staging, Target};
+use hovercraft_archive::{ArchiveError, History, Observer, Replay, Staging, Target, Unsigned};
 use hovercraft_core::{LogIndex, UnixTime};
 use hovercraft_runtime::storage::backups::Backup;
 use hovercraft_runtime::storage::{files, names_in};
@@ -100,7 +100,9 @@ fn write(
     let first = replay.index();
     let last = match target {
         Target::Entry(index) => index,
-        Target::Time(time) => *history.entries_during(&(UnixTime::EPOCH..=time)).end(),
+        Target::Time(time) => {
+            history.entries_during(&(time..=time), &Unsigned).map_or(history.last(), |entries| *entries.end())
+        }
     };
     let mut progress =
         Progress { bar: ProgressBar::new("replaying", last.saturating_sub(first)), first, stop: &reader.stop };

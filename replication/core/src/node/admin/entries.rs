@@ -50,6 +50,7 @@ impl EntrySource<'_> {
     fn status(&self, first: LogIndex, executed: LogIndex) -> LogStatus {
         let log = self.raft.log();
         let settings = self.raft.committed_settings();
+        let divergence = self.execution.divergence();
         let skips = settings.skipped.range(first..).map(|(index, skip)| (*index, skip.to_bits()));
 
         LogStatus {
@@ -58,8 +59,8 @@ impl EntrySource<'_> {
             executed,
             previous_term: log.term_at(first.saturating_sub(1).min(executed)),
             clock: LogClock::new(self.clock, log.time_at(executed)),
-            version_since: log.settings_at(executed).version_since,
-            hash: self.execution.divergence().confirmed_hash().map(Into::into),
+            base_min: log.settings_at(executed).version_since.max(divergence.settled_at()),
+            hash: divergence.confirmed_hash().map(Into::into),
             skips: skips.take_while(|(index, _)| *index <= executed).collect(),
             revoked: settings.revoked.clone(),
         }
@@ -70,7 +71,7 @@ impl EntrySource<'_> {
         // Reads of the WAL for this node and its followers come first.
         let is_wal_free = !log.has_wishes();
         let records =
-            (query.first..=last).map_while(|index| if is_wal_free { log.read(index) } else { log.get(index) });
+            (query.first..=last).map_while(|index| if is_wal_free { log.read(index) } else { log.get_cached(index) });
 
         let mut piece = Vec::with_capacity(CHUNK_LEN);
         let mut to_skip = usize::try_from(query.offset).unwrap_or(usize::MAX);

@@ -78,6 +78,8 @@ pub(crate) struct Divergence {
     /// Whether this replica accepts the leader's state as correct, while the replicas' state hashes
     /// differ and none has a quorum. Cleared when a quorum agrees on a hash again.
     defers: bool,
+    /// The index of the first confirmed hash after the last dispute or accepted state, or 0.
+    settled_at: LogIndex,
     /// The last detected difference between this replica's state and that of other replicas. It is
     /// kept after the state is repaired.
     difference: Option<Difference>,
@@ -141,6 +143,12 @@ impl Divergence {
         self.defers
     }
 
+    /// The index at which the replicas last agreed again after a dispute or an accepted state, or 0. A
+    /// replay from an earlier state may not reproduce the one that they chose.
+    pub(crate) fn settled_at(&self) -> LogIndex {
+        self.settled_at
+    }
+
     /// The lowest index of a snapshot that cannot contain a diverged state.
     pub(crate) fn trusted_from(&self) -> LogIndex {
         self.trusted_from
@@ -163,6 +171,7 @@ impl Divergence {
             dispute: None,
             disputed_at: None,
             defers: false,
+            settled_at: 0,
             difference: None,
             installed: 0,
             changed: None,
@@ -283,6 +292,9 @@ impl Divergence {
         let node = me.node();
         match self.digests.judge(me, self.open_from, members)? {
             (index, Verdict::Confirmed(hash)) => {
+                if self.disputed_at.is_some() || self.defers {
+                    self.settled_at = index;
+                }
                 self.confirmed = index;
                 self.confirmed_hash = Some(hash);
                 self.open_from = index + 1;
