@@ -359,3 +359,109 @@ tests:
         eval_time: 40m
         exp_samples:
           - {labels: '{alertname="HovercraftWrongKey"}', value: 1}
+
+  - name: ArchiverDown
+    interval: 1m
+    input_series:
+      - series: 'up{job="hovercraft", component="archiver"}'
+        values: 1x9 0x2 1x6 0x20
+      - series: 'hovercraft_archive_age_seconds{job="hovercraft", component="archiver"}'
+        values: 5x19 stale
+      - series: 'hovercraft_archive_has_caught_up{job="hovercraft", component="archiver"}'
+        values: 1x19 stale
+    promql_expr_test:
+      - *quiet
+      - expr: *firing
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="HovercraftArchiverDown"}', value: 1}
+
+  - name: ArchiverDown with a target that has vanished
+    interval: 1m
+    input_series:
+      - series: 'up{job="hovercraft", component="archiver"}'
+        values: 1x19 stale
+    promql_expr_test:
+      - *quiet
+      - expr: *firing
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="HovercraftArchiverDown"}', value: 1}
+
+  - name: ArchiveStale
+    interval: 1m
+    input_series:
+      - series: 'up{job="hovercraft", component="archiver"}'
+        values: 1x40
+      - series: 'hovercraft_archive_age_seconds{job="hovercraft", component="archiver"}'
+        values: 59x19 60+60x20
+      - series: 'hovercraft_archive_has_caught_up{job="hovercraft", component="archiver"}'
+        values: 1x40
+    promql_expr_test:
+      - *quiet
+      - expr: *firing
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="HovercraftArchiveStale"}', value: 1}
+
+  - name: ArchiveStale in a crash loop
+    interval: 1m
+    input_series:
+      - series: 'up{job="hovercraft", component="archiver"}'
+        values: 1x19 0 1 0 1 0 1 0 1 0 1 0 1 0 1 0 1 0 1 0 1 0 1
+      - series: 'hovercraft_archive_age_seconds{job="hovercraft", component="archiver"}'
+        values: 5x19 stale 1 stale 1 stale 1 stale 1 stale 1 stale 1 stale 1 stale 1 stale 1 stale 1 stale 1
+      - series: 'hovercraft_archive_has_caught_up{job="hovercraft", component="archiver"}'
+        values: 1x19 stale 0 stale 0 stale 0 stale 0 stale 0 stale 0 stale 0 stale 0 stale 0 stale 0 stale 0
+    promql_expr_test:
+      - *quiet
+      - expr: *firing
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="HovercraftArchiveStale"}', value: 1}
+
+  - name: ArchiveGap
+    interval: 1m
+    input_series:
+      - series: 'hovercraft_archive_gaps_total{job="hovercraft", component="archiver"}'
+        values: 0x19 1x20
+      - series: 'hovercraft_process_uptime_seconds{job="hovercraft", component="archiver"}'
+        values: 7200+60x40
+    promql_expr_test:
+      - *quiet
+      - expr: *firing
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="HovercraftArchiveGap"}', value: 1}
+
+  - name: ArchiveGap before the first scrape
+    interval: 1m
+    input_series:
+      - series: 'hovercraft_archive_gaps_total{job="hovercraft", component="archiver"}'
+        values: _x20 1x20
+      - series: 'hovercraft_process_uptime_seconds{job="hovercraft", component="archiver"}'
+        values: _x20 10+60x20
+    promql_expr_test:
+      - *quiet
+      - expr: *firing
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="HovercraftArchiveGap"}', value: 1}
+
+  - name: NotServing with only the archiver up
+    interval: 1m
+    input_series:
+      - series: 'up{job="hovercraft", node="1"}'
+        values: 1x19 0x20
+      - series: 'up{job="hovercraft", component="archiver"}'
+        values: 1x40
+      - series: 'hovercraft_archive_age_seconds{job="hovercraft", component="archiver"}'
+        values: 5x19 60+60x20
+      - series: 'hovercraft_archive_has_caught_up{job="hovercraft", component="archiver"}'
+        values: 1x40
+    promql_expr_test:
+      - *quiet
+      - expr: *firing
+        eval_time: 40m
+        exp_samples:
+          - {labels: '{alertname="HovercraftNotServing"}', value: 1}

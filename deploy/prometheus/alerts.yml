@@ -16,7 +16,7 @@ groups:
         expr: |
           max by (job) (hovercraft_node_is_serving and hovercraft_node_is_leader == 1)
           or max by (job) (hovercraft_node_is_serving)
-          or max by (job) (up{job=~"hovercraft.*"}) == 0
+          or max by (job) (up{job=~"hovercraft.*", component!="archiver"}) == 0
           or max by (job) (max_over_time(hovercraft_node_is_serving[1h])) * 0
 
       # In a crash loop, every short recovery would restart the 30 s.
@@ -46,7 +46,7 @@ groups:
       - alert: HovercraftNodeDown
         expr: |
           (
-            up{job=~"hovercraft.*"} == 0
+            up{job=~"hovercraft.*", component!="archiver"} == 0
             or on (job) sum by (job) (hovercraft_node_is_voter) < max by (job) (hovercraft_node_voters)
           )
           unless on (job) hovercraft:serving == 0
@@ -206,3 +206,37 @@ groups:
         annotations:
           summary: '{{ $labels.instance }} receives packets with a wrong or expired key.'
           runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/operations/runbook.md#wrongkey'
+
+      # A target that service discovery has dropped counts as down for a day.
+      - alert: HovercraftArchiverDown
+        expr: |
+          max by (job) (max_over_time(up{component="archiver"}[1d]))
+          unless on (job) up{component="archiver"} == 1
+          unless on (job) hovercraft:serving == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: 'The archiver does not answer, so new writes may have no backup.'
+          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/operations/runbook.md#archiverdown'
+
+      # A restart resets the age, so an archiver in a crash loop would look fresh by its age alone.
+      - alert: HovercraftArchiveStale
+        expr: |
+          max by (job) (last_over_time(hovercraft_archive_age_seconds[5m]))
+          unless on (job) (hovercraft_archive_age_seconds < 60 and hovercraft_archive_has_caught_up == 1)
+          unless on (job) hovercraft:serving == 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: 'The archive has been behind the cluster for at least 10 minutes.'
+          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/operations/runbook.md#archivestale'
+
+      # An archiver usually finds a gap right after its start, before Prometheus has seen a 0.
+      - alert: HovercraftArchiveGap
+        expr: |
+          increase(hovercraft_archive_gaps_total[1h]) > 0
+          or (hovercraft_archive_gaps_total > 0 and hovercraft_process_uptime_seconds < 3600)
+        labels: {severity: warning}
+        annotations:
+          summary: 'The archive has a gap, within which no moment can be recovered.'
+          runbook_url: '{{ or $externalLabels.hovercraft_docs "/usr/share/doc/hovercraft" }}/operations/runbook.md#archivegap'

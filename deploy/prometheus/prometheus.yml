@@ -12,3 +12,18 @@ scrape_configs:
     # In Kubernetes, use this in place of `static_configs`:
     # dns_sd_configs:
     #   - names: [_metrics._tcp.hovercraft.default.svc.cluster.local]
+
+  # Remove this job if the cluster has no archiver.
+  - job_name: hovercraft-archiver
+    scrape_interval: 15s
+    authorization:
+      credentials_file: hovercraft.token
+    # The alerts and the dashboard expect the archiver in the job of its cluster, with this label.
+    relabel_configs:
+      - {target_label: job, replacement: hovercraft}
+      - {target_label: component, replacement: archiver}
+    static_configs:
+      - targets: ["archiver:7408"]
+    # In Kubernetes, use this in place of `static_configs`:
+    # dns_sd_configs:
+    #   - names: [_metrics._tcp.hovercraft-archiver.default.svc.cluster.local]

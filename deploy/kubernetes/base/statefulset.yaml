@@ -91,5 +91,5 @@ spec:
       spec:
         accessModes: [ReadWriteOnce]
         resources:
-          # The default quota follows from this size, and is about 3 GiB. Scale backup.yaml with it.
+          # The default quota follows from this size, and is about 3 GiB. Scale archive.yaml with it.
           requests: {storage: 10Gi}

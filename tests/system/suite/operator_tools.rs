@@ -1,5 +1,4 @@
-//! Tools of operators with real processes: latencies, traces, `doctor`, the watchdog and the backup
-//! script.
+//! Tools of operators with real processes: latencies, traces, `doctor` and the watchdog.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -134,29 +133,4 @@ fn a_node_without_a_majority_feeds_the_watchdog_but_is_not_ready() {
     cluster.init(&["--without", "3"]).good();
     until("the node is ready", || (0..50).any(|_| next() == "READY=1\n"));
     assert_eq!(next(), "WATCHDOG=1\n");
-}
-
-#[test]
-fn old_backups_are_deleted_only_after_a_successful_drill() {
-    let cluster = start(unicast_config(1), &[]);
-    kv(&cluster, &[], ["incr", "x"]);
-    let backups = cluster.directory().join("backups");
-    let old = backups.join("backup-2020-01-01T000000Z");
-    fs::create_dir_all(&old).unwrap();
-    let of_other_cluster = backups.join("backup-2019-01-01T000000Z");
-    fs::create_dir(&of_other_cluster).unwrap();
-    fs::write(of_other_cluster.join("1.label"), "cluster = \"0000000100000001\"\n").unwrap();
-    for (value, succeeds) in [(2, false), (1, true)] {
-        let output = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/systemd/backup"))
-            .args([&cluster.path(), cluster.config.key_file.as_ref().unwrap(), &backups])
-            .env("HOVERCRAFT", program())
-            .envs([("BACKUPS_KEPT", "1"), ("NODE_OPTIONS", "--app kv --join")])
-            .env("DRILL_PORT", unicast_config(1).nodes[0].requests.port().to_string())
-            .env("DRILL_CHECK", format!("[ $($HOVERCRAFT kv --timeout 60 --config $DRILL_CONFIG get x) = {value} ]"))
-            .output()
-            .unwrap();
-        let kept = fs::read_dir(&backups).unwrap().count();
-        assert_eq!((output.status.success(), old.exists(), kept), (succeeds, !succeeds, 2), "{output:?}");
-        assert!(of_other_cluster.exists());
-    }
 }
