@@ -6,6 +6,7 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::time::Duration;
 
 use hovercraft_config::keys::{KeyWatch, Keys};
+use hovercraft_platform::entropy;
 use hovercraft_platform::network::is_own_connection;
 use mio::net::{TcpListener, TcpStream};
 use mio::{Events, Interest, Poll, Token};
@@ -65,7 +66,7 @@ impl Connections {
             is_on_loopback: listener.local_addr()?.ip().is_loopback(),
             poll,
             listener,
-            bearer: keys.as_ref().and_then(|(_, keys)| keys.metrics_token()),
+            bearer: keys.as_ref().map(|(_, keys)| keys.metrics_token().unwrap_or_else(unknown_token)),
             watch: keys.map(|(watch, _)| watch),
             clock: Clock::new(),
             open: BTreeMap::new(),
@@ -160,6 +161,11 @@ impl Connections {
             self.open.remove(&token);
         }
     }
+}
+
+/// Returns a token that nobody knows. A client's key file has none, and must not open the metrics to all.
+fn unknown_token() -> String {
+    format!("{:016x}{:016x}", entropy::draw(), entropy::draw())
 }
 
 impl Connection {

@@ -1,4 +1,5 @@
-//! The gauges that are derived from the fields of a node's status report, and the supervisor's counters.
+//! The gauges that are derived from the fields of a node's status report, and the metrics of the
+//! supervisor and the archiver.
 
 r2p2::counters! {
     /// Gauges that are exported as metrics from individual fields of a node's status report, such
@@ -92,4 +93,31 @@ r2p2::counters! {
 
     /// Restarts of the node within its process, after a failure.
     restarts,
+}
+
+r2p2::counters! {
+    /// The state of an archive.
+    pub(super) struct ArchiveGauges;
+
+    /// Time since the last moment whose acknowledged writes can all be recovered from the archive.
+    /// Until the archiver has caught up, the time since its start.
+    age_us,
+    /// 1 if the archive has been up to date at least once since the archiver started, otherwise 0.
+    has_caught_up,
+    /// Index of the last entry in the archive.
+    last_index,
+}
+
+r2p2::counters! {
+    /// Counters of an archiver.
+    pub(super) struct ArchiveCounters;
+
+    /// Gaps in the archive: the nodes had deleted entries before the archiver fetched them.
+    gaps,
+    /// Base backups written to the archive.
+    bases,
+    /// Attempts at a base backup that have failed.
+    bases_failed,
+    /// Bytes written to the archive's files of entries.
+    written_bytes,
 }

@@ -1,5 +1,6 @@
 //! A minimal form of HTTP: one request per connection, with a limit on its length.
 
+use std::fmt::Display;
 use std::net::IpAddr;
 
 use r2p2_seal::is_equal;
@@ -56,6 +57,21 @@ impl Request {
             Err(_) => Some(Self::Invalid),
         }
     }
+
+    /// Returns the error response, or `None` for a request that the server answers.
+    pub(super) fn refusal(self) -> Option<Response> {
+        Some(match self {
+            Self::Metrics | Self::Live | Self::Ready => return None,
+            Self::OtherPath => Response::new("404 Not Found", "not found; try /metrics, /livez or /readyz\n"),
+            Self::Unauthorized => {
+                let why = "unauthorized; `hovercraft key metrics` prints the bearer token of this cluster\n";
+                Response::new("401 Unauthorized", why)
+            }
+            Self::OtherMethod => Response::new("405 Method Not Allowed", "method not allowed; use GET\n"),
+            Self::TooLong => Response::new("431 Request Header Fields Too Large", ""),
+            Self::Invalid => Response::new("400 Bad Request", ""),
+        })
+    }
 }
 
 /// Whether a header field suggests that a web page has sent the request. A page can read the reply
@@ -77,6 +93,10 @@ pub(super) struct Response {
 impl Response {
     pub(super) fn new(status: &'static str, body: impl Into<String>) -> Self {
         Self { status, body: body.into() }
+    }
+
+    pub(super) fn not_ready(reason: impl Display) -> Self {
+        Self::new("503 Service Unavailable", format!("not ready: {reason}\n"))
     }
 
     /// Returns the bytes to send.

@@ -1,4 +1,4 @@
-//! Metrics and health of a node or network role, served over HTTP.
+//! Metrics and health of a node, a network role or an archiver, served over HTTP.
 //!
 //! | path | answer |
 //! |---|---|
@@ -10,6 +10,7 @@
 //! status of the node or role with a datagram, like an operator, and converts the reply. So
 //! metrics cost the other threads nothing while no client reads them, and they contain only what
 //! any operator can see. The service's own metrics come from a local read of the node's replica.
+//! An archiver answers no datagrams, so it publishes its progress to [`ArchiverMetrics`].
 //!
 //! The server of a node outlives the node's restarts. In between, `/livez` succeeds, and the other two
 //! paths return 503 with the reason.
@@ -23,6 +24,7 @@
 //! with status 503. `docs/reference/metrics.md` lists the exported metrics. The status has further
 //! counters.
 
+mod archiver;
 mod connections;
 mod gauges;
 mod http;
@@ -34,7 +36,7 @@ use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use hovercraft_config::ClientOptions;
-use hovercraft_config::keys::KeyWatch;
+use hovercraft_config::keys::{KeySource, KeyWatch};
 use hovercraft_core::applier::Unavailable;
 use hovercraft_core::id::{GroupId, NodeId};
 use hovercraft_core::node::StatusReport;
@@ -45,6 +47,7 @@ use mio::{Poll, Waker};
 use r2p2::{Address, Instant};
 use r2p2_udp::Clock;
 
+pub use self::archiver::{ArchiveProgress, ArchiverMetrics};
 use self::connections::{Connections, STOP};
 pub(crate) use self::gauges::SupervisorCounters;
 use self::http::{Request, Response};
@@ -114,17 +117,28 @@ impl MetricsListener {
         options: ClientOptions,
         outage: Outage,
     ) -> Result<MetricsServer, MetricsError> {
+        let keys = options.keys.clone();
+        let options = ClientOptions { timeout: TIMEOUT, ..options };
+        let mut reporter = Reporter { subject, local, options, outage, clock: Clock::new(), last: None };
+        self.spawn(&keys, move |request| reporter.answer(request))
+    }
+
+    /// Starts the server's thread. `answer` gets the valid, authorized requests for the three paths.
+    fn spawn(
+        self,
+        keys: &KeySource,
+        mut answer: impl FnMut(Request) -> Response + Send + 'static,
+    ) -> Result<MetricsServer, MetricsError> {
         let Self { address, listener } = self;
         let refused = |source| MetricsError::Listen { address, source };
         let poll = Poll::new().map_err(refused)?;
         let stop = Waker::new(poll.registry(), STOP).map_err(refused)?;
-        let keys = KeyWatch::load(&options.keys)?;
+        let keys = KeyWatch::load(keys)?;
         let connections = Connections::new(poll, mio::net::TcpListener::from_std(listener), keys).map_err(refused)?;
-        let options = ClientOptions { timeout: TIMEOUT, ..options };
-        let mut reporter = Reporter { subject, local, options, outage, clock: Clock::new(), last: None };
-        let serve = move || connections.serve(|request| reporter.answer(request));
+
+        let serve = move || connections.serve(|request| request.refusal().unwrap_or_else(|| answer(request)));
         let thread = thread::Builder::new().name("metrics".to_owned()).spawn(serve).map_err(MetricsError::Thread)?;
-        tracing::info!(%address, ?subject, "serving metrics");
+        tracing::info!(%address, "serving metrics");
         Ok(MetricsServer { address, stop, thread: Some(thread) })
     }
 }
@@ -177,22 +191,9 @@ struct Reporter {
 impl Reporter {
     /// Returns the reply to an HTTP request.
     fn answer(&mut self, request: Request) -> Response {
-        match request {
-            Request::Metrics | Request::Live | Request::Ready => {}
-            Request::OtherPath => {
-                return Response::new("404 Not Found", "not found; try /metrics, /livez or /readyz\n");
-            }
-            Request::Unauthorized => {
-                let why = "unauthorized; `hovercraft key metrics` prints the bearer token of this cluster\n";
-                return Response::new("401 Unauthorized", why);
-            }
-            Request::OtherMethod => return Response::new("405 Method Not Allowed", "method not allowed; use GET\n"),
-            Request::TooLong => return Response::new("431 Request Header Fields Too Large", ""),
-            Request::Invalid => return Response::new("400 Bad Request", ""),
-        }
         match (self.outage)() {
             Some(_) if request == Request::Live => return Response::new("200 OK", "ok\n"),
-            Some(reason) => return Response::new("503 Service Unavailable", format!("not ready: {reason}\n")),
+            Some(reason) => return Response::not_ready(reason),
             None => {}
         }
         let report = match self.report() {
@@ -213,10 +214,7 @@ impl Reporter {
             Report::Node(report) if request == Request::Ready => report.unready(),
             Report::Node(_) | Report::Role(_) => None,
         };
-        unready.map_or_else(
-            || Response::new("200 OK", "ok\n"),
-            |reason| Response::new("503 Service Unavailable", format!("not ready: {reason}\n")),
-        )
+        unready.map_or_else(|| Response::new("200 OK", "ok\n"), Response::not_ready)
     }
 
     fn report(&mut self) -> Result<Report, String> {

@@ -27,7 +27,7 @@ use r2p2_udp::fault::FaultCounters;
 
 use crate::log_output::LogCounters;
 
-use super::gauges::{NodeGauges, PeerGauges, ServiceGauges, SupervisorCounters};
+use super::gauges::{ArchiveCounters, ArchiveGauges, NodeGauges, PeerGauges, ServiceGauges, SupervisorCounters};
 
 /// Type of a metric.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -91,6 +91,9 @@ const EXPORTED: &[&str] = &[
     "hovercraft_applier_sessions_ended_total",
     "hovercraft_applier_sessions_opened_total",
     "hovercraft_applier_writes_applied_total",
+    "hovercraft_archive_age_seconds",
+    "hovercraft_archive_gaps_total",
+    "hovercraft_archive_has_caught_up",
     "hovercraft_disk_available_bytes",
     "hovercraft_disk_batches_waiting",
     "hovercraft_disk_batches_written_total",
@@ -154,6 +157,10 @@ const EXPORTED: &[&str] = &[
     "hovercraft_socket_received_datagrams_total",
     // Not stable, but named on a page for users.
     "hovercraft_applier_requests_on_workers_total",
+    "hovercraft_archive_bases_failed_total",
+    "hovercraft_archive_bases_total",
+    "hovercraft_archive_last_index",
+    "hovercraft_archive_written_bytes_total",
     "hovercraft_log_lines_dropped_total",
     "hovercraft_node_bundles_received_total",
     "hovercraft_node_checkpoints_saved_total",
@@ -217,6 +224,8 @@ fn declared() -> Reference {
     all.add("router", Kind::Gauge, Some("worker"), WorkerGauges::describe());
     all.add("aggregator", Kind::Counter, None, aggregator::Counters::describe());
     all.add("aggregator", Kind::Gauge, None, aggregator::Gauges::describe());
+    all.add("archive", Kind::Counter, None, ArchiveCounters::describe());
+    all.add("archive", Kind::Gauge, None, ArchiveGauges::describe());
     all
 }
 
@@ -301,7 +310,7 @@ mod tests {
     const HEAD: &str = "\
 # Metrics
 
-Every metric of nodes, gateways, routers and aggregators. How to read them:
+Every metric of nodes, gateways, routers, aggregators and archivers. How to read them:
 [operating](../operations/operating.md#metrics). All have the label `group`, and `node` or `role`. Only those that
 [compatibility.md](compatibility.md#metrics) lists are stable.
 

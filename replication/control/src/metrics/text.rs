@@ -89,7 +89,7 @@ pub(super) fn of_role(status: &RoleStatus) -> String {
 }
 
 /// Samples grouped by metric, because the format requires all samples of a metric to be adjacent.
-struct Families {
+pub(super) struct Families {
     /// The Prometheus labels that every sample carries, already formatted as `name="value"` pairs
     /// with commas.
     common: String,
@@ -98,7 +98,7 @@ struct Families {
 }
 
 impl Families {
-    fn new(labels: [(&str, String); 2]) -> Self {
+    pub(super) fn new(labels: [(&str, String); 2]) -> Self {
         let common = labels.map(|(name, value)| format!("{name}=\"{}\"", escape(&value))).join(",");
         Self { common, samples: BTreeMap::new() }
     }
@@ -109,7 +109,7 @@ impl Families {
 
     /// Adds a value whose name in the report is `part.name` or `part.name.label`. Values that this
     /// version does not export are left out.
-    fn add(&mut self, name: &str, value: u64) {
+    pub(super) fn add(&mut self, name: &str, value: u64) {
         let Some((labels, samples)) = self.series(name) else { return };
         let value = if name.ends_with(MICROSECONDS) { (value as f64 / 1e6).to_string() } else { value.to_string() };
         samples.push(format!("{{{labels}}} {value}"));
@@ -143,7 +143,7 @@ impl Families {
         Some((labels, self.samples.entry(metric).or_default()))
     }
 
-    fn render(&self) -> String {
+    pub(super) fn render(&self) -> String {
         let mut text = String::new();
         for (name, samples) in &self.samples {
             let metric = &REFERENCE.metrics[*name];
