@@ -1,6 +1,7 @@
 //! Tests of the built program: real processes and real sockets.
 
 mod aging;
+mod archive;
 mod backup;
 mod bootstrap;
 mod chaos;

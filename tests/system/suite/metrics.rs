@@ -97,7 +97,7 @@ pub(crate) fn has_promtool() -> bool {
 }
 
 /// Checks metrics with `promtool`, if it is installed.
-fn check(name: &str, metrics: &str) {
+pub(crate) fn check(name: &str, metrics: &str) {
     if !has_promtool() {
         return;
     }

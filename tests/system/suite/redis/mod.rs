@@ -11,3 +11,4 @@ mod limits;
 mod migration;
 mod sentinel;
 mod server;
+mod undo;

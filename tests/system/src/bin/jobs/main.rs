@@ -15,8 +15,10 @@
 //! | `rows-1` to `rows-3` | 1 to 3 | has a table instead, whose rows get a field in each version |
 //! | `blobs` | 1 | stores texts in a table instead |
 //! | `shop` | 1 | has a feed of orders instead |
+//! | `bank` | 1 | is a parallel service with accounts instead |
 //! | `host` | 1 | has its own clap parser, which contains the commands |
 
+mod bank;
 mod first;
 mod host;
 mod rows;
@@ -308,6 +310,7 @@ fn main() -> ExitCode {
         "tagged" => run::<tagged::Jobs>(),
         "blobs" => run::<lab::blobs::Blobs>(),
         "shop" => run::<shop::Shop>(),
+        "bank" => run::<hovercraft::service::Parallel<bank::Accounts>>(),
         "rows-1" => run::<rows::Rows<rows::First>>(),
         "rows-2" => run::<rows::Rows<rows::Second>>(),
         "rows-3" => run::<rows::Rows<rows::Third>>(),

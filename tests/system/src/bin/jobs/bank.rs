@@ -1,0 +1,63 @@
+//! A parallel service whose transfers run on worker threads.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use hovercraft::service::{Needs, ParallelService, Parts};
+use hovercraft::{Class, Context, QueryContext, Service};
+use serde::{Deserialize, Serialize};
+
+use super::first::class;
+
+/// The balances of one partition. They may be negative.
+#[derive(Default, Serialize, Deserialize)]
+pub(super) struct Accounts(BTreeMap<u64, i64>);
+
+#[derive(Serialize, Deserialize)]
+pub(super) enum Request {
+    Balance(u64),
+    Transfer { from: u64, to: u64, amount: u16 },
+}
+
+impl Service for Accounts {
+    type Request = Request;
+    type Reply = i64;
+    type Event = ();
+
+    fn classify(request: &Request) -> Class {
+        class(matches!(request, Request::Balance(_)))
+    }
+
+    fn apply(&mut self, _: Request, _: &mut Context<'_>) -> i64 {
+        unreachable!("every write declares several partitions")
+    }
+
+    fn query(&self, request: Request, _: &QueryContext) -> i64 {
+        let Request::Balance(account) = request else { unreachable!("there is no other read") };
+        self.0.get(&account).copied().unwrap_or(0)
+    }
+}
+
+impl ParallelService for Accounts {
+    const PARTITIONS: usize = 4;
+
+    fn cost(_: &Request) -> Duration {
+        Duration::from_millis(1)
+    }
+
+    fn needs(request: &Request) -> Needs {
+        match *request {
+            Request::Balance(account) => Needs::one(account),
+            Request::Transfer { from, to, .. } => Needs::several([from, to]),
+        }
+    }
+
+    fn apply_across(parts: &mut Parts<Self>, request: Request, _: &mut Context<'_>) -> i64 {
+        let Request::Transfer { from, to, amount } = request else { unreachable!("there is no other write") };
+        *parts[from].0.entry(from).or_default() -= i64::from(amount);
+
+        let balance = parts[to].0.entry(to).or_default();
+        *balance += i64::from(amount);
+        *balance
+    }
+}
