@@ -106,6 +106,8 @@ pub struct Status {
     /// recovered. It stays low while the cluster is idle, and grows while there is no usable base. At
     /// first it counts from the start of the archiver.
     pub age: Duration,
+    /// Whether the archive has been up to date since the start, so that `age` is a real bound.
+    pub has_caught_up: bool,
     /// Number of times that the nodes no longer had the next entry.
     pub gaps: u64,
     /// Number of bases that were written.
@@ -156,6 +158,14 @@ struct Following {
     /// The latest moment whose entries are all fetched.
     fetched_at: Option<Instant>,
     is_announced: bool,
+}
+
+impl Following {
+    fn is_flush_due(&self, now: Instant, config: &ArchiverConfig) -> bool {
+        // After a start, the backlog is old already, so it does not wait for the interval.
+        let has_just_caught_up = !self.is_announced && self.fetched_at.is_some() && self.schedule.has_base();
+        has_just_caught_up || self.unwritten_since.is_none_or(|since| now.since(since) >= config.segment_interval)
+    }
 }
 
 /// How far the leader had executed its log at some time.
@@ -224,8 +234,8 @@ impl Archiver {
                 }
             };
 
-            let unwritten_since = self.following.as_ref().and_then(|following| following.unwritten_since);
-            if unwritten_since.is_none_or(|since| operator.now().since(since) >= self.config.segment_interval) {
+            let now = operator.now();
+            if self.following.as_ref().is_some_and(|following| following.is_flush_due(now, &self.config)) {
                 self.flush()?;
             }
             Ok(operator.sleep(pause).await?)
@@ -422,6 +432,7 @@ impl Archiver {
 
         if let Some(fetched_at) = following.fetched_at.filter(|_| following.schedule.has_base()) {
             self.recoverable_at = fetched_at;
+            self.status.has_caught_up = true;
             if !mem::replace(&mut following.is_announced, true) {
                 tracing::info!(entry = self.status.archived, "the archive is up to date");
             }
