@@ -165,7 +165,7 @@ impl Connections {
 
 /// Returns a token that nobody knows. A client's key file has none, and must not open the metrics to all.
 fn unknown_token() -> String {
-    format!("{:016x}{:016x}", entropy::draw(), entropy::draw())
+    entropy::secret().map(|byte| format!("{byte:02x}")).concat()
 }
 
 impl Connection {

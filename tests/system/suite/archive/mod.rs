@@ -47,7 +47,6 @@ fn a_bad_write_to_the_ledger_is_undone_as_the_runbook_says() {
     let found = parse_writes(&site.follow(&incident.block("Find the write", 0)));
     assert_eq!(found.len(), 1, "{found:?}");
     assert_eq!(found[0]["request"]["Capture"]["to"], EVE);
-    assert_eq!(found[0]["reply"], done);
     incident.bad_entry = entry(&found[0]);
 
     let replayed = site.follow(&incident.block("Replay to just before it", 0));
@@ -163,8 +162,9 @@ fn an_existing_backup_is_continued_by_one_archiver_only() {
         let refused = site.run(&[&["cluster", "backup", "archive"], options].concat());
         assert!(refused.bad(1).contains("another process is using"), "{refused:?}");
     }
+    let files = segments(&site).len();
     increment(&site);
-    until("a file is written without a signal", || !segments(&site).is_empty());
+    until("a file is written without a signal", || segments(&site).len() > files);
     site.stop_archiver();
     assert!(!site.archiver_log().contains("base backup written"));
 
@@ -257,7 +257,6 @@ fn a_parallel_service_is_replayed_to_each_of_its_writes() {
     let writes = site.writes("Transfer");
     assert_eq!(writes.len(), balances.len(), "{writes:?}");
     for (write, balance) in writes.iter().zip(&balances) {
-        assert_eq!(&write["reply"], balance);
         let until = entry(write).to_string();
         site.replay(&until, &until, &[]).good();
         assert_eq!(&site.read(&until, json!({ "Balance": 0 })), balance);

@@ -11,6 +11,7 @@ use hovercraft_core::storage::StorageError;
 use hovercraft_runtime::storage::backups::{Backup, latest};
 use hovercraft_runtime::storage::files;
 use hovercraft_runtime::storage::snapshot_store::FileSnapshotStore;
+use r2p2::Address;
 use r2p2_udp::wall_time;
 use serde_json::json;
 
@@ -60,6 +61,9 @@ pub(super) struct Args {
     /// 12h. The newest backup always stays.
     #[arg(long, value_name = "DURATION", value_parser = parse_period)]
     keep: Option<Duration>,
+    /// Serve the archive's metrics, /livez and /readyz over HTTP at this address, such as 0.0.0.0:7408.
+    #[arg(long, value_name = "ADDRESS", requires = "follow")]
+    metrics: Option<Address>,
     #[command(flatten)]
     options: Options,
 }
@@ -76,7 +80,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mut contact = Contact::new(&args.options)?;
     let _lock = archive::lock(&args.directory)?;
     if args.follow {
-        return follow::run(&mut contact, &args.directory, args.keep);
+        return follow::run(&mut contact, &args.directory, args.keep, args.metrics);
     }
 
     let mut snapshot_store =

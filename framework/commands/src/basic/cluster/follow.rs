@@ -6,13 +6,15 @@ use std::sync::atomic::Ordering;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use hovercraft_archive::{ArchiveError, Archiver, ArchiverConfig, ArchiverError, Staging};
+use hovercraft_archive::{ArchiveError, Archiver, ArchiverConfig, ArchiverError, Staging, Status};
 use hovercraft_config::ClusterConfig;
 use hovercraft_control::admin::{BackupError, Operator};
+use hovercraft_control::metrics::{ArchiveProgress, ArchiverMetrics};
 use hovercraft_core::ClusterId;
 use hovercraft_core::storage::StorageError;
 use hovercraft_runtime::storage::backups::Backup;
 use hovercraft_runtime::storage::files;
+use r2p2::Address;
 
 use super::archive;
 use super::contact::Contact;
@@ -21,8 +23,15 @@ use crate::output::Failure;
 use crate::signals::StopSignals;
 
 /// Archives into `directory`, whose lock the caller holds, until a signal stops the process.
-pub(super) fn run(contact: &mut Contact, directory: &Path, keep: Option<Duration>) -> Result<ExitCode, Failure> {
+pub(super) fn run(
+    contact: &mut Contact,
+    directory: &Path,
+    keep: Option<Duration>,
+    metrics: Option<Address>,
+) -> Result<ExitCode, Failure> {
     let stop = StopSignals::listen()?.into_flag()?;
+    let metrics = metrics.map(|address| ArchiverMetrics::start(address, &contact.config));
+    let metrics = metrics.transpose().map_err(Failure::new)?;
     let keys = contact.config.key_source();
     if keys.load().map_err(Failure::new)?.is_some_and(|keys| !keys.can_sign_backups()) {
         tracing::warn!("only the key file of the cluster can sign an archive, so `cluster replay` will need --trust");
@@ -49,12 +58,26 @@ pub(super) fn run(contact: &mut Contact, directory: &Path, keep: Option<Duration
         if archiver.start_base(operator.now()) {
             running_base = Some(bases.clone().spawn()?);
         }
+        if let Some(metrics) = &metrics {
+            metrics.update(progress(archiver.status(operator.now())));
+        }
     }
 
     // An unfinished base is abandoned here, and resumed at the next start.
     operator.finish_archiver(&mut archiver).map_err(|error| explain(error.into()))?;
     tracing::info!(entry = archiver.status(operator.now()).archived, "stopped archiving");
     Ok(ExitCode::SUCCESS)
+}
+
+fn progress(status: Status) -> ArchiveProgress {
+    ArchiveProgress {
+        age: status.has_caught_up.then_some(status.age),
+        last_index: status.archived,
+        gaps: status.gaps,
+        bases: status.bases,
+        base_failures: status.base_failures,
+        bytes: status.bytes,
+    }
 }
 
 /// Takes base backups, and deletes expired files.
