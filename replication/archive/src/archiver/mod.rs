@@ -23,6 +23,8 @@ use crate::{Archive, ArchiveError, History, Signer};
 
 /// Time limit of one search for the leader. The entries in memory wait that long for their segment.
 const SEARCH_TIME: Duration = Duration::from_secs(1);
+/// Time limit for the last entries. Supervisors typically kill a process 30 s after asking it to stop.
+const FINISH_TIME: Duration = Duration::from_secs(10);
 /// Pause while a node loads entries from its disk.
 const LOADING_PAUSE: Duration = Duration::from_millis(2);
 
@@ -242,7 +244,8 @@ impl Archiver {
         })
     }
 
-    /// Fetches the latest entries if the leader answers, and writes all that are in memory.
+    /// Tries for up to ten seconds to fetch what the leader has executed so far, and writes all entries
+    /// that are in memory.
     ///
     /// # Errors
     /// The archive cannot be written.
@@ -251,8 +254,10 @@ impl Archiver {
         operator: &'a mut Operator<dyn Transport>,
     ) -> BoxFuture<'a, Result<(), ArchiveError>> {
         Box::pin(async move {
-            if let Err(error) = self.poll(operator).await {
-                tracing::warn!(%error, "cannot fetch the latest entries");
+            match self.catch_up(operator).await {
+                Ok(true) => {}
+                Ok(false) => tracing::warn!("stopping before the latest entries are fetched"),
+                Err(error) => tracing::warn!(%error, "cannot fetch the latest entries"),
             }
             self.flush()
         })
@@ -288,6 +293,19 @@ impl Archiver {
             Some(base) => schedule.succeeded(base, tail),
             None => schedule.failed(now, self.config.base_backoff),
         }
+    }
+
+    /// Returns whether it has fetched, in time, all entries that were executed before the call.
+    async fn catch_up(&mut self, operator: &mut Operator<dyn Transport>) -> Result<bool, ArchiverError> {
+        let started = operator.now();
+        while operator.now().since(started) < FINISH_TIME {
+            let pause = self.poll(operator).await?;
+            if self.following.as_ref().is_some_and(|following| following.fetched_at >= Some(started)) {
+                return Ok(true);
+            }
+            operator.sleep(pause).await?;
+        }
+        Ok(false)
     }
 
     /// Fetches one batch, and returns how long to pause afterwards.
