@@ -23,6 +23,8 @@ use crate::{Archive, ArchiveError, History, Signer};
 
 /// Time limit of one search for the leader. The entries in memory wait that long for their segment.
 const SEARCH_TIME: Duration = Duration::from_secs(1);
+/// Time limit for the last entries. Supervisors typically kill a process 30 s after asking it to stop.
+const FINISH_TIME: Duration = Duration::from_secs(10);
 /// Pause while a node loads entries from its disk.
 const LOADING_PAUSE: Duration = Duration::from_millis(2);
 
@@ -106,6 +108,8 @@ pub struct Status {
     /// recovered. It stays low while the cluster is idle, and grows while there is no usable base. At
     /// first it counts from the start of the archiver.
     pub age: Duration,
+    /// Whether the archive has been up to date since the start, so that `age` is a real bound.
+    pub has_caught_up: bool,
     /// Number of times that the nodes no longer had the next entry.
     pub gaps: u64,
     /// Number of bases that were written.
@@ -156,6 +160,14 @@ struct Following {
     /// The latest moment whose entries are all fetched.
     fetched_at: Option<Instant>,
     is_announced: bool,
+}
+
+impl Following {
+    fn is_flush_due(&self, now: Instant, config: &ArchiverConfig) -> bool {
+        // After a start, the backlog is old already, so it does not wait for the interval.
+        let has_just_caught_up = !self.is_announced && self.fetched_at.is_some() && self.schedule.has_base();
+        has_just_caught_up || self.unwritten_since.is_none_or(|since| now.since(since) >= config.segment_interval)
+    }
 }
 
 /// How far the leader had executed its log at some time.
@@ -224,15 +236,16 @@ impl Archiver {
                 }
             };
 
-            let unwritten_since = self.following.as_ref().and_then(|following| following.unwritten_since);
-            if unwritten_since.is_none_or(|since| operator.now().since(since) >= self.config.segment_interval) {
+            let now = operator.now();
+            if self.following.as_ref().is_some_and(|following| following.is_flush_due(now, &self.config)) {
                 self.flush()?;
             }
             Ok(operator.sleep(pause).await?)
         })
     }
 
-    /// Fetches the latest entries if the leader answers, and writes all that are in memory.
+    /// Tries for up to ten seconds to fetch what the leader has executed so far, and writes all entries
+    /// that are in memory.
     ///
     /// # Errors
     /// The archive cannot be written.
@@ -241,8 +254,10 @@ impl Archiver {
         operator: &'a mut Operator<dyn Transport>,
     ) -> BoxFuture<'a, Result<(), ArchiveError>> {
         Box::pin(async move {
-            if let Err(error) = self.poll(operator).await {
-                tracing::warn!(%error, "cannot fetch the latest entries");
+            match self.catch_up(operator).await {
+                Ok(true) => {}
+                Ok(false) => tracing::warn!("stopping before the latest entries are fetched"),
+                Err(error) => tracing::warn!(%error, "cannot fetch the latest entries"),
             }
             self.flush()
         })
@@ -278,6 +293,19 @@ impl Archiver {
             Some(base) => schedule.succeeded(base, tail),
             None => schedule.failed(now, self.config.base_backoff),
         }
+    }
+
+    /// Returns whether it has fetched, in time, all entries that were executed before the call.
+    async fn catch_up(&mut self, operator: &mut Operator<dyn Transport>) -> Result<bool, ArchiverError> {
+        let started = operator.now();
+        while operator.now().since(started) < FINISH_TIME {
+            let pause = self.poll(operator).await?;
+            if self.following.as_ref().is_some_and(|following| following.fetched_at >= Some(started)) {
+                return Ok(true);
+            }
+            operator.sleep(pause).await?;
+        }
+        Ok(false)
     }
 
     /// Fetches one batch, and returns how long to pause afterwards.
@@ -318,7 +346,7 @@ impl Archiver {
 
         let following = self.following.as_mut().expect("it was just started");
         following.tail.observe(&leader_status);
-        following.schedule.set_version_since(leader_status.version_since);
+        following.schedule.raise_base_min(leader_status.base_min);
         self.append(asked_at, &batch)?;
         Ok(self.track(Moment { at: asked_at, executed: leader_status.executed }, &batch))
     }
@@ -422,6 +450,7 @@ impl Archiver {
 
         if let Some(fetched_at) = following.fetched_at.filter(|_| following.schedule.has_base()) {
             self.recoverable_at = fetched_at;
+            self.status.has_caught_up = true;
             if !mem::replace(&mut following.is_announced, true) {
                 tracing::info!(entry = self.status.archived, "the archive is up to date");
             }

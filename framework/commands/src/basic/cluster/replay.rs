@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use hovercraft_archive::{ArchiveError, History, Observer, Replay, Staging, Target};
+use hovercraft_archive::{ArchiveError, History, Observer, Replay, Staging, Target, Unsigned};
 use hovercraft_core::{LogIndex, UnixTime};
 use hovercraft_runtime::storage::backups::Backup;
 use hovercraft_runtime::storage::{files, names_in};
@@ -38,6 +38,9 @@ pub(super) struct Args {
     /// A new or empty directory for the backup.
     #[arg(long, value_name = "BACKUP")]
     out: PathBuf,
+    /// Replay the cluster that was archived last, if the archive has several.
+    #[arg(long, conflicts_with = "cluster")]
+    latest: bool,
     /// Print the result as one JSON object.
     #[arg(long)]
     json: bool,
@@ -55,11 +58,12 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let archive = args.archive.list()?;
     let history = match args.archive.select(&archive)? {
         [only] => only,
+        [.., newest] if args.latest => newest,
         // The newest cluster may be the worthless one, for example after an accidental `cluster init`.
         several => {
             return Err(Failure::new("the archive has several clusters, so nothing was written")
                 .means(format!("Every restore and recovery starts a new one:\n{}", range_table(several)))
-                .todo("Choose one with --cluster ID."));
+                .todo("Choose one with --cluster ID, or take the last of them with --latest."));
         }
     };
     let target = args.until.target_in(history);
@@ -100,7 +104,9 @@ fn write(
     let first = replay.index();
     let last = match target {
         Target::Entry(index) => index,
-        Target::Time(time) => *history.entries_during(&(UnixTime::EPOCH..=time)).end(),
+        Target::Time(time) => {
+            history.entries_during(&(time..=time), &Unsigned).map_or(history.last(), |entries| *entries.end())
+        }
     };
     let mut progress =
         Progress { bar: ProgressBar::new("replaying", last.saturating_sub(first)), first, stop: &reader.stop };
