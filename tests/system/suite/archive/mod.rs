@@ -47,6 +47,7 @@ fn a_bad_write_to_the_ledger_is_undone_as_the_runbook_says() {
     let found = parse_writes(&site.follow(&incident.block("Find the write", 0)));
     assert_eq!(found.len(), 1, "{found:?}");
     assert_eq!(found[0]["request"]["Capture"]["to"], EVE);
+    assert!(found[0]["reply"].get("Ok").is_some(), "{found:?}");
     incident.bad_entry = entry(&found[0]);
 
     let replayed = site.follow(&incident.block("Replay to just before it", 0));
