@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use hovercraft_archive::{ArchiveError, History, Observer, Replay, Staging, Target, Unsigned};
 use hovercraft_core::{LogIndex, UnixTime};
 use hovercraft_runtime::storage::backups::Backup;
-use hovercraft_runtime::storage::{files, names_in};
+use hovercraft_runtime::storage::{data_in, files};
 use serde_json::json;
 
 use super::archive::{self, ArchiveArgs, Point, Reader, range_table, replay_failure};
@@ -71,7 +71,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let reader = args.archive.reader()?;
 
     // A restore would choose among several backups by itself.
-    if !names_in(&files(), &args.out).map_err(|error| Failure::usage(error.detail()))?.is_empty() {
+    if !data_in(&args.out).map_err(|error| Failure::usage(error.detail()))?.is_empty() {
         return Err(Failure::usage(format!("{} is not empty", args.out.display())).todo("Name a new directory."));
     }
     let is_new = !args.out.exists();
