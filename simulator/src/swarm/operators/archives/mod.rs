@@ -248,11 +248,10 @@ impl Archiving {
             return fail(world, format!("it has entry {}, which no node has executed", status.archived));
         }
 
-        // At first the age counts from the start of the process, and claims nothing.
-        let recoverable_at = now - status.age;
-        if self.process.as_ref().is_none_or(|process| recoverable_at <= process.started_at()) {
+        if !status.has_caught_up {
             return;
         }
+        let recoverable_at = now - status.age;
         let Some(executed) = self.leaders.executed_at(cluster, world_time(recoverable_at)) else { return };
         if !self.has_reached(cluster, executed) {
             self.claimed.insert(cluster, executed);

@@ -42,7 +42,6 @@ pub(super) enum Event {
 pub(super) struct Process {
     files: Files,
     keep: Option<Duration>,
-    started_at: Instant,
     follower: Terminal<Result<(), ArchiverError>>,
     bases: Terminal<Result<(Staging, SnapshotInfo), BackupError>>,
     shared: Rc<RefCell<Shared>>,
@@ -67,8 +66,8 @@ enum Base {
 
 impl Process {
     pub(super) fn start(world: &mut World, files: Files, config: ArchiverConfig, keep: Option<Duration>) -> Self {
-        let started_at = command_time(world.now());
-        let archiver = Archiver::new(started_at, &files, Path::new(DIRECTORY), Box::new(Unsigned), config);
+        let now = command_time(world.now());
+        let archiver = Archiver::new(now, &files, Path::new(DIRECTORY), Box::new(Unsigned), config);
         let shared = Rc::new(RefCell::new(Shared::default()));
 
         let mut follower = Terminal::new(Purpose::Archiver);
@@ -76,12 +75,7 @@ impl Process {
         follower.start(world, "backup --follow", None, async move |operator| {
             follow(archiver, operator, &of_follower).await
         });
-        Self { files, keep, started_at, follower, bases: Terminal::new(Purpose::Bases), shared }
-    }
-
-    /// Returns the time of the start, on the clock of the process.
-    pub(super) fn started_at(&self) -> Instant {
-        self.started_at
+        Self { files, keep, follower, bases: Terminal::new(Purpose::Bases), shared }
     }
 
     /// Sends the process a SIGTERM.

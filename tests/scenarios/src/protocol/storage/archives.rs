@@ -403,7 +403,7 @@ impl Cluster {
         Self { s, archiving: Archiving::new(1, config), client: 0, program: 0, bonus }
     }
 
-    /// Returns a cluster whose archive has its first base.
+    /// Returns a cluster whose archive has its first base. It has had no request, and so has no time of day.
     fn archived(change: impl FnOnce(&mut WorldConfig)) -> Self {
         let mut cluster = Self::new(change);
         cluster.s.elect();
