@@ -162,6 +162,13 @@ impl History {
         ArchiveError::Gap { directory: self.directory.clone(), first: index + 1, last: last.unwrap_or(index + 1) }
     }
 
+    /// Returns the error for a target that turns out to precede the base at `index`.
+    pub(crate) fn missing_before(&self, index: LogIndex) -> ArchiveError {
+        let earlier = self.bases.iter().rfind(|base| base.info.index < index);
+        let reached = earlier.map(|base| self.reach(base.info.index)).filter(|reached| *reached < index);
+        reached.map_or(ArchiveError::NoBase, |reached| self.gap_after(reached))
+    }
+
     pub(crate) fn after_end(&self) -> ArchiveError {
         ArchiveError::AfterEnd { last: self.last(), time: self.time_of_segment_end(self.last()) }
     }

@@ -164,7 +164,7 @@ impl Replay {
         observer: &mut dyn Observer,
     ) -> Result<(), ArchiveError> {
         if is_after(target, self.index(), self.time()) {
-            return Err(ArchiveError::NoBase);
+            return Err(history.missing_before(self.base_index));
         }
 
         let mut files = history.segments_after(self.index());
