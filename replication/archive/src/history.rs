@@ -259,7 +259,7 @@ impl History {
 
     fn time_of_segment_end(&self, last: LogIndex) -> Option<UnixTime> {
         let segment = self.segments.iter().rfind(|segment| segment.last == last)?;
-        Some(segment.peek(&self.files)?.last_time())
+        segment.peek(&self.files)?.clock.time_of_day()
     }
 }
 

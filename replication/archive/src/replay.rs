@@ -33,8 +33,8 @@ pub type TableFiles<'a> = dyn Fn() -> Box<dyn EngineFiles> + 'a;
 pub struct Executed<'a> {
     /// The operation.
     pub operation: &'a Committed,
-    /// The time of day of its entry.
-    pub time: UnixTime,
+    /// The time of day of its entry; see [`LogClock::time_of_day`].
+    pub time: Option<UnixTime>,
     /// What the execution did. Only this tells a write from its retransmission.
     pub effect: Effect,
     /// The reply. It is meaningful only for the effects `Wrote`, `Refused` and `Skipped`.
@@ -127,9 +127,9 @@ impl Replay {
         self.meta.index
     }
 
-    /// The time of day of the last executed entry.
-    pub fn time(&self) -> UnixTime {
-        self.clock.now()
+    /// The time of day of the last executed entry; see [`LogClock::time_of_day`].
+    pub fn time(&self) -> Option<UnixTime> {
+        self.clock.time_of_day()
     }
 
     /// Index of the last archived hash that the state has matched, if any.
@@ -163,7 +163,7 @@ impl Replay {
         verifier: &dyn Verifier,
         observer: &mut dyn Observer,
     ) -> Result<(), ArchiveError> {
-        if is_after(target, self.index(), self.time()) {
+        if is_after(target, self.index(), self.clock.now()) {
             return Err(history.missing_before(self.base_index));
         }
 
@@ -172,7 +172,7 @@ impl Replay {
             let Some(file) = files.next().filter(|file| file.first <= self.index() + 1) else {
                 return match target {
                     _ if self.index() < history.last() => Err(history.gap_after(self.index())),
-                    Target::Time(time) if time == self.time() => Ok(()),
+                    Target::Time(time) if Some(time) == self.time() => Ok(()),
                     _ => Err(history.after_end()),
                 };
             };
@@ -188,6 +188,11 @@ impl Replay {
             if self.index() < file.last {
                 break;
             }
+        }
+
+        // The cluster may not even have existed at a time before its clock was set.
+        if matches!(target, Target::Time(_)) && self.time().is_none() {
+            return Err(ArchiveError::NoBase);
         }
         Ok(())
     }
@@ -292,7 +297,7 @@ impl Replay {
         }
 
         let clock = self.clock.after(&committed.entry, &committed.body);
-        let time = clock.now();
+        let time = clock.time_of_day();
         let mut observe = |applier: &mut Applier, operation: &Committed, effect| {
             observer.executed(&Executed { operation, time, effect, reply: applier.last_reply() });
             true

@@ -255,6 +255,16 @@ fn points_outside_the_archive_are_refused() {
 }
 
 #[test]
+fn no_time_is_covered_before_the_clock_is_set() {
+    let fixture = Fixture::new();
+    fixture.base(1);
+    fixture.segment(2, 10);
+
+    assert!(matches!(fixture.replay(Target::Time(ZERO)), Err(ArchiveError::NoBase)));
+    assert_eq!(fixture.replay_with(Target::Entry(1), &Unsigned).unwrap().time(), None);
+}
+
+#[test]
 fn a_missing_segment_blocks_later_points_until_the_next_base() {
     let fixture = Fixture::new();
     fixture.base(5);

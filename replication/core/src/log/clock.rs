@@ -38,6 +38,11 @@ impl LogClock {
         self.agreed().at(self.log_time())
     }
 
+    /// Like [`now`](Self::now), but `None` before the cluster's first request, which sets its clock.
+    pub fn time_of_day(&self) -> Option<UnixTime> {
+        Some(self.now()).filter(|_| self.agreed().is_set())
+    }
+
     /// Returns the clock after the next entry, including any correction that the entry makes.
     #[must_use]
     pub fn after(&self, entry: &Entry, body: &[u8]) -> Self {

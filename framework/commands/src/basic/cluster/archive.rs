@@ -148,12 +148,19 @@ pub(super) fn replay_failure(error: &ArchiveError, replay: &Replay) -> Failure {
         ArchiveError::Interrupted => failure,
         ArchiveError::Storage(StorageError::Full(_)) => failure.todo(ADVICE_ON_TMPDIR),
         ArchiveError::NoBase => {
-            failure.means(format!("The base backup has entry {}, at {}.", replay.index(), replay.time()))
+            failure.means(format!("The nearest state is that after entry {}.", entry_at(replay.index(), replay.time())))
         }
         ArchiveError::HashMismatch { .. } => failure
             .means(format!("The last entry that can be reached with a verified state is {}.", replay.last_confirmed())),
-        _ => failure.means(format!("The last entry that can be reached is {}, at {}.", replay.index(), replay.time())),
+        _ => {
+            failure.means(format!("The last entry that can be reached is {}.", entry_at(replay.index(), replay.time())))
+        }
     }
+}
+
+/// Formats the index of an entry, with its time if it has one.
+pub(super) fn entry_at(index: LogIndex, time: Option<UnixTime>) -> String {
+    time.map_or_else(|| index.to_string(), |time| format!("{index}, at {time}"))
 }
 
 /// Returns the recoverable ranges as a table.

@@ -190,7 +190,7 @@ impl Filter {
     fn accepts(&self, executed: &Executed<'_>) -> bool {
         let operation = executed.operation;
         self.entries.contains(&operation.index)
-            && self.times.contains(&executed.time)
+            && self.times.contains(&executed.time.unwrap_or(UnixTime::EPOCH))
             && self.client_key.is_none_or(|key| operation.entry.is_request() && operation.entry.request.key == key)
     }
 }

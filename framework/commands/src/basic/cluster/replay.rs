@@ -12,7 +12,7 @@ use hovercraft_runtime::storage::backups::Backup;
 use hovercraft_runtime::storage::{data_in, files};
 use serde_json::json;
 
-use super::archive::{self, ArchiveArgs, Point, Reader, range_table, replay_failure};
+use super::archive::{self, ArchiveArgs, Point, Reader, entry_at, range_table, replay_failure};
 use crate::output::{Failure, say, tell};
 use crate::progress::ProgressBar;
 
@@ -49,7 +49,7 @@ pub(super) struct Args {
 /// The result of a replay.
 struct Written {
     backup: Backup,
-    time: UnixTime,
+    time: Option<UnixTime>,
     verified: Option<LogIndex>,
     revoked: Vec<u32>,
 }
@@ -152,7 +152,7 @@ fn report(args: &Args, Written { backup, time, verified, .. }: &Written, revoked
         return;
     }
 
-    say(format_args!("backup written to {}: state after entry {index}, at {time}", args.out.display()));
+    say(format_args!("backup written to {}: state after entry {}", args.out.display(), entry_at(index, *time)));
     match verified {
         Some(verified) => say(format_args!("the state matched the cluster's hash at entry {verified}")),
         None => say("the archive has no hash between the base backup and that entry"),
