@@ -119,6 +119,14 @@ impl Verifier for Trust {
 /// Signs with the keys as they are at that moment, because an archiver outlives their rotation.
 pub(crate) struct CurrentKeys(pub(crate) KeySource);
 
+impl CurrentKeys {
+    /// Returns the files that these keys would accept as their own.
+    pub(crate) fn trust(&self) -> Result<Trust, ArchiveError> {
+        let keys = self.0.load().map_err(key_error)?.filter(Keys::can_sign_backups);
+        Ok(keys.map_or(Trust::Everything, |keys| Trust::SignedWith(vec![TrustedKey { source: self.0.clone(), keys }])))
+    }
+}
+
 impl Signer for CurrentKeys {
     fn sign_segment(&self, contents: &[u8]) -> Result<Signature, ArchiveError> {
         let keys = self.0.load().map_err(key_error)?;

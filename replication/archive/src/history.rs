@@ -5,10 +5,12 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use hovercraft_core::file_system::Files;
+use hovercraft_core::snapshot::SnapshotStore as _;
 use hovercraft_core::storage::StorageError;
 use hovercraft_core::{ClusterId, LogIndex, UnixTime};
 use hovercraft_storage::backups::Backup;
 use hovercraft_storage::directory::{names_in, parent, remove_file};
+use hovercraft_storage::snapshot_store::FileSnapshotStore;
 
 use crate::segment::{Header, Segment, SegmentFile};
 use crate::{ArchiveError, Verifier};
@@ -121,6 +123,17 @@ impl History {
         // whether a base among them precedes a time.
         let within = self.bases.iter().find(|base| candidates.contains(&base.info.index));
         within.ok_or_else(|| reached.map_or(ArchiveError::NoBase, |reached| self.gap_after(reached)))
+    }
+
+    /// Reads and checks every file that a replay to the last entry needs.
+    ///
+    /// # Errors
+    /// A file is missing, damaged or not authentic.
+    pub fn verify_newest(&self, verifier: &dyn Verifier) -> Result<(), ArchiveError> {
+        let base = self.base_for(Target::Entry(self.last()))?;
+        verifier.verify_backup(&base.path)?;
+        FileSnapshotStore::inspect(&self.files, &base.path)?.scrub(base.info.id, 0, base.info.chunks())?;
+        self.segments_after(base.info.index).try_for_each(|segment| self.read(segment, verifier).map(drop))
     }
 
     /// Returns a range of entries that includes all whose times are within `times`. It is empty if

@@ -56,32 +56,28 @@ impl Staging {
     }
 
     /// Labels the stored snapshot `info` as written at `now`, signs it, and moves it to the destination.
+    /// It replaces any copy of the same snapshot, which an archiver only takes again if that is unusable.
     ///
     /// # Errors
     /// A file cannot be written or signed.
     pub fn publish(mut self, info: &SnapshotInfo, now: UnixTime, signer: &dyn Signer) -> Result<Backup, ArchiveError> {
         let files = &self.files;
         let snapshot = file_name(info);
-        let published = self.destination.join(&snapshot);
+        let staged = self.path.join(&snapshot);
+        let service = self.store.open(info.id)?.and_then(|opened| service_of_snapshot(&opened.meta));
+        let service = service.ok_or_else(|| ArchiveError::Format(staged.clone()))?;
+        Backup::open(files, &staged)?.write_label(files, service.name(), now.as_nanos() / 1000)?;
+        signer.sign_backup(&self.path, info)?;
 
-        // A file that is already there never changes.
-        if files.kind(&published).is_none() {
-            let staged = self.path.join(&snapshot);
-            let service = self.store.open(info.id)?.and_then(|opened| service_of_snapshot(&opened.meta));
-            let service = service.ok_or_else(|| ArchiveError::Format(staged.clone()))?;
-            Backup::open(files, &staged)?.write_label(files, service.name(), now.as_nanos() / 1000)?;
-            signer.sign_backup(&self.path, info)?;
-
-            for name in names_in(files, &self.path)?.iter().filter(|name| **name != snapshot) {
-                self.move_out(name)?;
-            }
-            files.sync_directory(&self.destination)?;
-            self.move_out(&snapshot)?;
-            files.sync_directory(&self.destination)?;
+        for name in names_in(files, &self.path)?.iter().filter(|name| **name != snapshot) {
+            self.move_out(name)?;
         }
+        files.sync_directory(&self.destination)?;
+        self.move_out(&snapshot)?;
+        files.sync_directory(&self.destination)?;
 
         remove_file(files, &self.path)?;
-        Ok(Backup::open(files, &published)?)
+        Ok(Backup::open(files, &self.destination.join(snapshot))?)
     }
 
     fn move_out(&self, name: &str) -> Result<(), StorageError> {

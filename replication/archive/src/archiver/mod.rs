@@ -224,11 +224,14 @@ impl Archiver {
                     pause
                 }
                 Err(error) => {
-                    if self.failing_since.is_none() && error.is_transient() {
+                    // A key that has never worked is not in the middle of a rotation.
+                    let is_forbidden = matches!(error, ArchiverError::Operator(OperatorError::Forbidden(_)));
+                    let is_transient = error.is_transient() && !(is_forbidden && self.following.is_none());
+                    if self.failing_since.is_none() && is_transient {
                         tracing::warn!(%error, "cannot fetch entries; retrying");
                     }
                     let failing_for = operator.now().since(*self.failing_since.get_or_insert(started));
-                    if !error.is_transient() || failing_for >= self.config.outage_max {
+                    if !is_transient || failing_for >= self.config.outage_max {
                         self.flush()?;
                         return Err(error);
                     }
@@ -275,6 +278,21 @@ impl Archiver {
         tracing::info!(reason, "taking a base backup");
         self.is_taking_base = true;
         true
+    }
+
+    /// Returns the cluster whose newest entries this archiver takes for recoverable, if any. It does not
+    /// read its files again, so the driver should check them now and then.
+    pub fn recoverable(&self) -> Option<ClusterId> {
+        let following = self.following.as_ref().filter(|following| following.schedule.has_base())?;
+        Some(following.tail.cluster())
+    }
+
+    /// Reports that the newest base, or a segment after it, is unusable. A new base is due then.
+    pub fn discard_base(&mut self) {
+        if let Some(following) = &mut self.following {
+            following.schedule.discard_base(following.tail.written());
+            following.is_announced = false;
+        }
     }
 
     /// Records the new base, or with `None` that it has failed.
@@ -366,6 +384,9 @@ impl Archiver {
         let archive = Archive::list(&self.files, &self.directory).map_err(ArchiveError::from)?;
         for error in archive.unreadable() {
             tracing::warn!(error = error.detail(), "ignoring a base backup that cannot be read");
+        }
+        for other in archive.histories().iter().filter(|history| history.cluster() != cluster && !has_gap) {
+            tracing::warn!(other = %other.cluster(), "the directory also has files of another cluster");
         }
         let bases = archive.history(cluster).map_or(&[][..], History::bases);
         let history = History::list(&self.files, &self.directory, cluster, bases).map_err(ArchiveError::from)?;

@@ -52,6 +52,12 @@ impl Schedule {
         self.base.is_some()
     }
 
+    /// Forgets the base. Only one from the entry `start` on can replace it.
+    pub(super) fn discard_base(&mut self, start: LogIndex) {
+        self.base = None;
+        self.start = start;
+    }
+
     pub(super) fn add_bytes(&mut self, len: usize) {
         self.bytes_since_base += len as u64;
     }

@@ -179,6 +179,32 @@ fn an_existing_backup_is_continued_by_one_archiver_only() {
 
 #[test]
 #[ignore = "second tier"]
+fn an_archiver_that_finds_an_unusable_file_takes_a_new_base() {
+    let mut site = Site::start(Build::Kv, 1);
+    for _ in 0..2 {
+        site.start_archiver();
+        increment(&site);
+        site.stop_archiver();
+    }
+    let is_base = |path: &PathBuf| path.extension().is_some_and(|extension| extension == "snapshot");
+    let bases =
+        |site: &Site| fs::read_dir(site.path("archive")).unwrap().map(|file| file.unwrap().path()).filter(is_base);
+
+    fs::write(&segments(&site)[0], b"").unwrap();
+    for out in ["after-segment", "after-signature"] {
+        failed_replay(&site, "end", &[]);
+        site.start_archiver();
+        site.await_archiver("base backup written", 1);
+        site.stop_archiver();
+
+        site.replay("end", out, &[]).good();
+        assert_eq!(site.read(out, get("visits")), json!({ "Value": "2" }));
+        fs::remove_file(bases(&site).max().unwrap().with_extension("snapshot.signature")).unwrap();
+    }
+}
+
+#[test]
+#[ignore = "second tier"]
 fn a_gap_is_reported_and_followed_by_a_new_base() {
     let mut config = unicast_config(1);
     config.limits.snapshot_bytes = 320_000;

@@ -33,6 +33,9 @@ pub(super) struct ArchiveArgs {
     /// Use only the files of this cluster. Every restore and recovery starts a new one.
     #[arg(long, value_name = "ID", value_parser = parse_cluster)]
     cluster: Option<ClusterId>,
+    /// Use only the files of the cluster that was archived last.
+    #[arg(long, conflicts_with = "cluster")]
+    latest: bool,
     /// Configuration that names the cluster's key file. No node needs to run [default: that of the
     /// cluster started by `hovercraft up`].
     #[arg(long, value_name = "FILE")]
@@ -62,6 +65,7 @@ impl ArchiveArgs {
         let directory = self.directory.display();
         match self.cluster {
             _ if archive.histories().is_empty() => Err(Failure::new(format!("{directory} contains no usable backup"))),
+            None if self.latest => Ok(&archive.histories()[archive.histories().len() - 1..]),
             None => Ok(archive.histories()),
             Some(cluster) => archive.history(cluster).map(std::slice::from_ref).ok_or_else(|| {
                 Failure::new(format!("{directory} has no files of cluster {cluster}"))
@@ -97,10 +101,7 @@ impl Reader {
         base: &Backup,
         work: impl FnOnce(&'static AnyApp, Replay) -> Result<T, Failure> + Send,
     ) -> Result<T, Failure> {
-        const ADVICE: &str = "To start from an earlier base backup, move this one out of the directory.";
-
-        let config =
-            self.trust.config_for(&base.path, &self.config).map_err(|error| Failure::new(error).todo(ADVICE))?;
+        let config = self.trust.config_for(&base.path, &self.config).map_err(Failure::new)?;
         let failed = |error| backups::load_failure(base, &self.stop, &error);
         let opened = backups::open(base, &self.stop).map_err(failed)?;
 
@@ -136,7 +137,8 @@ impl FromStr for Point {
         if text == "end" {
             return Ok(Self::End);
         }
-        let point = text.parse().map(Self::Entry).or_else(|_| text.parse().map(Self::Time));
+        // `date --rfc-3339` separates the date and the time with a space.
+        let point = text.parse().map(Self::Entry).or_else(|_| text.replacen(' ', "T", 1).parse().map(Self::Time));
         point.map_err(|_| "expected the number of an entry, a time such as 2027-01-15T08:00:00Z, or `end`")
     }
 }
@@ -209,7 +211,7 @@ mod tests {
     #[test]
     fn a_point_is_an_entry_a_time_or_the_end() {
         assert_eq!("8811".parse(), Ok(Point::Entry(8811)));
-        assert_eq!("1970-01-01T01:00:02+01:00".parse(), Ok(Point::Time(UnixTime::from_nanos(2_000_000_000))));
+        assert_eq!("1970-01-01 01:00:02+01:00".parse(), Ok(Point::Time(UnixTime::from_nanos(2_000_000_000))));
         assert_eq!("end".parse(), Ok(Point::End));
         for wrong in ["", "-1", "yesterday", "2027-01-15", "2027-01-15T08:00:00"] {
             assert!(wrong.parse::<Point>().is_err(), "{wrong}");

@@ -6,7 +6,7 @@ use std::sync::atomic::Ordering;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use hovercraft_archive::{ArchiveError, Archiver, ArchiverConfig, ArchiverError, Staging, Status};
+use hovercraft_archive::{Archive, ArchiveError, Archiver, ArchiverConfig, ArchiverError, Staging, Status, Target};
 use hovercraft_config::ClusterConfig;
 use hovercraft_control::admin::{BackupError, Operator};
 use hovercraft_control::metrics::{ArchiveProgress, ArchiverMetrics};
@@ -21,6 +21,9 @@ use super::contact::Contact;
 use crate::backups::CurrentKeys;
 use crate::output::Failure;
 use crate::signals::StopSignals;
+
+/// Time between two checks that nobody has deleted a file since the newest base.
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Archives into `directory`, whose lock the caller holds, until a signal stops the process.
 pub(super) fn run(
@@ -48,16 +51,30 @@ pub(super) fn run(
     let operator = &mut contact.operator;
     let mut archiver = Archiver::new(operator.now(), &files(), directory, Box::new(CurrentKeys(keys)), config);
 
-    let mut running_base: Option<JoinHandle<Option<Backup>>> = None;
+    let mut running: Option<JoinHandle<Done>> = None;
+    let mut checked_at = None;
     while !stop.load(Ordering::Relaxed) {
         operator.step_archiver(&mut archiver).map_err(explain)?;
 
-        if let Some(finished) = running_base.take_if(|thread| thread.is_finished()) {
-            archiver.finish_base(operator.now(), finished.join().ok().flatten().as_ref());
+        let now = operator.now();
+        match running.take_if(|thread| thread.is_finished()).map(JoinHandle::join) {
+            Some(Ok(Done::Base(base))) => archiver.finish_base(now, base.as_ref()),
+            Some(Ok(Done::Check(Err(error)))) => {
+                tracing::error!(%error, "the newest entries cannot be recovered without a new base backup");
+                archiver.discard_base();
+            }
+            Some(Ok(Done::Check(Ok(())))) | None => {}
+            Some(Err(panic)) => std::panic::resume_unwind(panic),
         }
-        if archiver.start_base(operator.now()) {
-            running_base = Some(bases.clone().spawn()?);
+
+        let is_check_due = checked_at.is_none_or(|at| now.since(at) >= CHECK_INTERVAL);
+        if running.is_none() && archiver.start_base(now) {
+            running = Some(bases.spawn(Bases::take_and_prune)?);
+        } else if let Some(cluster) = archiver.recoverable().filter(|_| running.is_none() && is_check_due) {
+            let depth = if checked_at.replace(now).is_none() { Depth::Contents } else { Depth::Names };
+            running = Some(bases.spawn(move |bases| Done::Check(bases.check(cluster, depth)))?);
         }
+
         if let Some(metrics) = &metrics {
             metrics.update(progress(archiver.status(operator.now())));
         }
@@ -80,7 +97,24 @@ fn progress(status: Status) -> ArchiveProgress {
     }
 }
 
-/// Takes base backups, and deletes expired files.
+/// The result of a job on the background thread.
+enum Done {
+    /// The new base, or `None` if it has failed.
+    Base(Option<Backup>),
+    Check(Result<(), ArchiveError>),
+}
+
+/// How thoroughly the files since the newest base are checked.
+#[derive(Clone, Copy)]
+enum Depth {
+    /// That none is missing.
+    Names,
+    /// Also their checksums and signatures. That is too costly to repeat, but it follows each start, and
+    /// so each step of a key rotation.
+    Contents,
+}
+
+/// Takes and checks base backups, and deletes expired files.
 #[derive(Clone)]
 struct Bases {
     config: ClusterConfig,
@@ -90,20 +124,32 @@ struct Bases {
 }
 
 impl Bases {
-    /// Takes one base on a new thread, which logs any failure.
-    fn spawn(self) -> Result<JoinHandle<Option<Backup>>, Failure> {
-        let work = move || match self.take() {
+    fn spawn(&self, job: impl FnOnce(&Self) -> Done + Send + 'static) -> Result<JoinHandle<Done>, Failure> {
+        let bases = self.clone();
+        let spawned = thread::Builder::new().name("base backup".to_owned()).spawn(move || job(&bases));
+        spawned.map_err(|error| Failure::new(format!("cannot start a thread: {error}")))
+    }
+
+    fn check(&self, cluster: ClusterId, depth: Depth) -> Result<(), ArchiveError> {
+        let archive = Archive::list(&files(), &self.directory)?;
+        let history = archive.history(cluster).ok_or(ArchiveError::NoBase)?;
+        match depth {
+            Depth::Names => history.base_for(Target::Entry(history.last())).map(drop),
+            Depth::Contents => history.verify_newest(&CurrentKeys(self.config.key_source()).trust()?),
+        }
+    }
+
+    fn take_and_prune(&self) -> Done {
+        match self.take() {
             Ok(base) => {
                 self.prune(Some(base.cluster));
-                Some(base)
+                Done::Base(Some(base))
             }
             Err(failure) => {
                 tracing::error!(error = failure.what(), "the base backup has failed, and will be retried");
-                None
+                Done::Base(None)
             }
-        };
-        let spawned = thread::Builder::new().name("base backup".to_owned()).spawn(work);
-        spawned.map_err(|error| Failure::new(format!("cannot start a thread: {error}")))
+        }
     }
 
     fn take(&self) -> Result<Backup, Failure> {
@@ -135,7 +181,7 @@ fn explain(error: ArchiverError) -> Failure {
         ArchiverError::Archive(ArchiveError::Storage(StorageError::Full(fault))) => {
             Failure::disk_full(format!("the archive's disk is full: {fault}"))
                 .means("The existing files are intact, and the cluster is not affected.")
-                .todo(format!("Free some space, or shorten --keep. {RESTART}"))
+                .todo(format!("Enlarge the disk, shorten --keep, or delete the oldest .log files. {RESTART}"))
         }
         ArchiverError::Archive(ArchiveError::Damaged { .. } | ArchiveError::Foreign { .. }) => {
             Failure::new(error).todo(format!("Move that file out of the archive. {RESTART}"))

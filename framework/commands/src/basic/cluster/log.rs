@@ -21,7 +21,9 @@ use crate::output::{Failure, has_stdout_failed, say, say_bytes, tell};
 /// List what an archive can recover, or print its writes.
 ///
 /// Without a filter, the command lists the ranges of entries that `hovercraft cluster replay` can
-/// reach. With one, it prints each write and each change of settings or members as a line of JSON.
+/// reach. That goes by the names of the files; only a replay checks their contents.
+///
+/// With a filter, it prints each write and each change of settings or members as a line of JSON.
 ///
 /// Only execution shows whether a write took effect, so the command replays the entries. It needs no
 /// cluster, but the binary of the nodes.
@@ -49,11 +51,19 @@ pub(super) struct Args {
 }
 
 pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
+    let is_reversed = match (args.since, args.until) {
+        (Some(Point::Entry(since)), Some(Point::Entry(until))) => since > until,
+        (Some(Point::Time(since)), Some(Point::Time(until))) => since > until,
+        _ => false,
+    };
+    if is_reversed {
+        return Err(Failure::usage("--since is after --until"));
+    }
+
     let archive = args.archive.list()?;
     let histories = args.archive.select(&archive)?;
     if args.since.is_none() && args.until.is_none() && args.client_key.is_none() {
-        list_ranges(histories, args.json);
-        return Ok(ExitCode::SUCCESS);
+        return list_ranges(histories, args.json);
     }
 
     let reader = args.archive.reader()?;
@@ -66,7 +76,7 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     first_gap.map_or(Ok(ExitCode::SUCCESS), |gap| Err(gap.ending_stream()))
 }
 
-fn list_ranges(histories: &[History], as_json: bool) {
+fn list_ranges(histories: &[History], as_json: bool) -> Result<ExitCode, Failure> {
     let mut ranges = Vec::new();
     for history in histories {
         let cluster = history.cluster().to_string();
@@ -80,7 +90,12 @@ fn list_ranges(histories: &[History], as_json: bool) {
         }));
     }
 
-    if as_json { say(json!({ "ranges": ranges })) } else { say(range_table(histories)) }
+    if ranges.is_empty() {
+        return Err(Failure::new("nothing can be recovered, because the archive has no base backup"));
+    }
+
+    say(if as_json { json!({ "ranges": ranges }).to_string() } else { range_table(histories).to_string() });
+    Ok(ExitCode::SUCCESS)
 }
 
 /// Prints the selected entries that can be replayed. Returns the failure for the first gap among them.

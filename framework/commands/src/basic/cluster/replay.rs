@@ -38,9 +38,6 @@ pub(super) struct Args {
     /// A new or empty directory for the backup.
     #[arg(long, value_name = "BACKUP")]
     out: PathBuf,
-    /// Replay the cluster that was archived last, if the archive has several.
-    #[arg(long, conflicts_with = "cluster")]
-    latest: bool,
     /// Print the result as one JSON object.
     #[arg(long)]
     json: bool,
@@ -58,7 +55,6 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let archive = args.archive.list()?;
     let history = match args.archive.select(&archive)? {
         [only] => only,
-        [.., newest] if args.latest => newest,
         // The newest cluster may be the worthless one, for example after an accidental `cluster init`.
         several => {
             return Err(Failure::new("the archive has several clusters, so nothing was written")
