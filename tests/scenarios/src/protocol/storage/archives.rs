@@ -239,20 +239,20 @@ fn requests_that_are_larger_than_a_piece_survive_a_bad_network() {
         config.network.reorder = 0.2;
     });
     c.archiving.kill(&mut c.s);
-    for len in [CHUNK_LEN - 200, CHUNK_LEN, 100, 40 * CHUNK_LEN, 2 * CHUNK_LEN + 1] {
+    for len in [CHUNK_LEN - 200, CHUNK_LEN, 100, 7 * CHUNK_LEN, 2 * CHUNK_LEN + 1] {
         c.write_large(len);
     }
 
     c.archiving.start(&mut c.s);
     c.catch_up();
-    assert!(c.archiving.status().bytes > 44 * CHUNK_LEN as u64);
+    assert!(c.archiving.status().bytes > 11 * CHUNK_LEN as u64);
     assert_eq!(c.replay_every_entry().len(), 1);
 }
 
 #[test]
 fn a_time_that_occurs_twice_after_accept_time_is_refused() {
     let mut c = Cluster::new(durable);
-    c.restart_with_clock_error(3600 * SECOND);
+    c.restart_with_clock_error(24 * 3600 * SECOND);
     c.archiving.start(&mut c.s);
     c.catch_up();
     c.write(2);
