@@ -29,6 +29,9 @@ pub(super) struct Tail {
     term: Term,
     records: Vec<u8>,
     hashes: VecDeque<ConfirmedHash>,
+    /// The leader's clock after the entry before `header.exact_from`, if this process has only estimated
+    /// the times up to there.
+    exact_clock: Option<LogClock>,
 }
 
 impl Tail {
@@ -44,11 +47,16 @@ impl Tail {
 
     /// Continues after `base`. `status` is the leader's.
     pub(super) fn after_base(history: &History, base: &Backup, status: &LogStatus) -> Self {
+        if base.info.index == status.executed {
+            return Self::new(history, base.info.index, base.info.term, status.clock);
+        }
+
         // The present floor of the clock would hide the times of older entries.
         let floor = history.newest_time_of_entries().unwrap_or(UnixTime::EPOCH);
         let clock = LogClock::new(AgreedClock { floor, ..status.clock.agreed() }, Instant::ZERO);
         let mut tail = Self::new(history, base.info.index, base.info.term, clock);
         tail.header.exact_from = status.executed + 1;
+        tail.exact_clock = Some(status.clock);
         tail
     }
 
@@ -56,7 +64,14 @@ impl Tail {
     pub(super) fn new(history: &History, index: LogIndex, term: Term, clock: LogClock) -> Self {
         let cluster = history.cluster().0;
         let header = Header { cluster, first: index + 1, last: index, previous_term: term, clock, ..Header::default() };
-        Self { directory: history.directory().to_owned(), header, term, records: Vec::new(), hashes: VecDeque::new() }
+        Self {
+            directory: history.directory().to_owned(),
+            header,
+            term,
+            records: Vec::new(),
+            hashes: VecDeque::new(),
+            exact_clock: None,
+        }
     }
 
     pub(super) fn cluster(&self) -> ClusterId {
@@ -104,8 +119,8 @@ impl Tail {
 
     /// Appends the next entry. `status` came with it.
     pub(super) fn push(&mut self, record: &StoredRecord, status: &LogStatus) {
-        self.header.last += 1;
         self.header.clock = self.clock_after(record);
+        self.header.last += 1;
         self.term = record.term;
         if self.records.is_empty() {
             self.header.first_time_ns = self.time().as_nanos();
@@ -138,6 +153,13 @@ impl Tail {
     fn clock_after(&self, record: &StoredRecord) -> LogClock {
         // An entry of a later release is archived all the same.
         let clock = self.header.clock;
-        Entry::parse(&record.entry).map_or(clock, |entry| clock.after(&entry, &record.body))
+        let computed = Entry::parse(&record.entry).map_or(clock, |entry| clock.after(&entry, &record.body));
+
+        // An estimate is too early if the clock stands still because of a correction before the base.
+        let index = self.fetched() + 1;
+        match self.exact_clock {
+            Some(exact) if index + 1 == self.header.exact_from && exact.now() >= computed.now() => exact,
+            _ => computed,
+        }
     }
 }
