@@ -252,7 +252,7 @@ fn requests_that_are_larger_than_a_piece_survive_a_bad_network() {
 #[test]
 fn a_time_that_occurs_twice_after_accept_time_is_refused() {
     let mut c = Cluster::new(durable);
-    c.restart_with_clock_error(24 * 3600 * SECOND);
+    c.restart_with_clock_error(3600 * SECOND);
     c.archiving.start(&mut c.s);
     c.catch_up();
     c.write(2);
@@ -270,6 +270,8 @@ fn a_time_that_occurs_twice_after_accept_time_is_refused() {
     c.write(1);
     c.catch_up();
 
+    let ranges = c.list().histories()[0].ranges();
+    assert!(ranges[0].until < Some(twice), "the clock has not gone back from {twice}: {ranges:?}");
     let error = c.replay(Target::Time(twice)).unwrap_err();
     assert!(matches!(error, ArchiveError::AmbiguousTime(_)), "{error}");
     assert_eq!(c.replay_every_entry().len(), 1);
