@@ -79,6 +79,8 @@ fn a_snapshot_stays_until_a_slow_applier_has_installed_it() {
 #[test]
 fn recent_seeds_are_clean() {
     let seeds = [
+        // An archiver continued after a base while the clock stood still, and estimated too early times.
+        993_813_404_404,
         // False alarm: the nodes kept only three entries, and the check took the limit that was drawn.
         18_442_244_554_849_583_332,
         // Room was reserved for a snapshot that was not due, so a leader was full for one tick and handed over.
