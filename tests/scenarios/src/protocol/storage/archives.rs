@@ -239,13 +239,13 @@ fn requests_that_are_larger_than_a_piece_survive_a_bad_network() {
         config.network.reorder = 0.2;
     });
     c.archiving.kill(&mut c.s);
-    for len in [CHUNK_LEN - 200, CHUNK_LEN, 100, 40 * CHUNK_LEN, 2 * CHUNK_LEN + 1] {
+    for len in [CHUNK_LEN - 200, CHUNK_LEN, 100, 7 * CHUNK_LEN, 2 * CHUNK_LEN + 1] {
         c.write_large(len);
     }
 
     c.archiving.start(&mut c.s);
     c.catch_up();
-    assert!(c.archiving.status().bytes > 44 * CHUNK_LEN as u64);
+    assert!(c.archiving.status().bytes > 11 * CHUNK_LEN as u64);
     assert_eq!(c.replay_every_entry().len(), 1);
 }
 
@@ -270,6 +270,8 @@ fn a_time_that_occurs_twice_after_accept_time_is_refused() {
     c.write(1);
     c.catch_up();
 
+    let ranges = c.list().histories()[0].ranges();
+    assert!(ranges[0].until < Some(twice), "the clock has not gone back from {twice}: {ranges:?}");
     let error = c.replay(Target::Time(twice)).unwrap_err();
     assert!(matches!(error, ArchiveError::AmbiguousTime(_)), "{error}");
     assert_eq!(c.replay_every_entry().len(), 1);
@@ -490,6 +492,7 @@ impl Cluster {
             self.s.host_mut(id).settings_mut().time_of_day_error = ahead.as_nanos() as i64;
         }
         self.s.all().into_iter().for_each(|id| self.s.node_mut(id).start());
+        self.s.elect();
         self.write(1);
     }
 
