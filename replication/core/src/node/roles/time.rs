@@ -247,7 +247,9 @@ impl Timekeeper {
         // Only a snapshot and tick entries change the agreed time.
         let is_tick_entry =
             |index: &LogIndex| log.get(*index).is_some_and(|record| record.entry.kind == EntryKind::Tick);
-        self.agreed_from = (log.first().max(applied + 1)..last).rfind(is_tick_entry).unwrap_or(log.first() - 1);
+        // The applier reports the clock with executed entries, and not when it has installed a snapshot.
+        let after_snapshot = if log.first() > 1 { log.first() } else { 0 };
+        self.agreed_from = (log.first().max(applied + 1)..last).rfind(is_tick_entry).unwrap_or(after_snapshot);
         // A later leader may have continued from an earlier time than that of the heartbeat.
         let heard = self.heard.filter(|(term, ..)| Some(*term) >= log.term_at(last - 1));
         let leaderless_max = self.config.timing.leaderless_max;

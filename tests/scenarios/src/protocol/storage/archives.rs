@@ -492,7 +492,7 @@ impl Cluster {
             self.s.host_mut(id).settings_mut().time_of_day_error = ahead.as_nanos() as i64;
         }
         self.s.all().into_iter().for_each(|id| self.s.node_mut(id).start());
-        self.s.elect();
+        // The request reaches the new leader before that has executed any entry after its snapshot.
         self.write(1);
     }
 
