@@ -3,6 +3,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use hovercraft_archive::Status;
 use hovercraft_config::ClusterConfig;
 use hovercraft_runtime::metrics::MetricsError;
 use r2p2::{Address, Instant};
@@ -15,24 +16,6 @@ use super::{MetricsListener, MetricsServer};
 
 /// Age from which an archiver is not ready. The `HovercraftArchiveStale` alert has the same limit.
 const READY_AGE_MAX: Duration = Duration::from_secs(60);
-
-/// The progress of an archiver since its start.
-#[derive(Clone, Copy, Default, Debug)]
-pub struct ArchiveProgress {
-    /// Time since the last moment whose acknowledged writes can all be recovered. `None` until
-    /// there has been such a moment.
-    pub age: Option<Duration>,
-    /// Index of the last entry on disk.
-    pub last_index: u64,
-    /// Gaps found.
-    pub gaps: u64,
-    /// Base backups written.
-    pub bases: u64,
-    /// Attempts at a base backup that have failed.
-    pub base_failures: u64,
-    /// Bytes written to files of entries.
-    pub bytes: u64,
-}
 
 /// Serves the metrics of an archiver until it is dropped.
 #[derive(Debug)]
@@ -50,7 +33,7 @@ impl ArchiverMetrics {
     pub fn start(address: Address, config: &ClusterConfig) -> Result<Self, MetricsError> {
         let clock = Clock::new();
         let started = clock.now();
-        let latest = Arc::new(Mutex::new(Update { at: started, progress: ArchiveProgress::default() }));
+        let latest = Arc::new(Mutex::new(Update { at: started, progress: Status::default() }));
 
         let group = config.group;
         let shared = Arc::clone(&latest);
@@ -64,7 +47,7 @@ impl ArchiverMetrics {
 
     /// Publishes the archiver's progress. The age grows by itself until the next call, so an
     /// archiver that hangs shows as behind.
-    pub fn update(&self, progress: ArchiveProgress) {
+    pub fn update(&self, progress: Status) {
         *self.latest.lock().unwrap_or_else(PoisonError::into_inner) = Update { at: self.clock.now(), progress };
     }
 }
@@ -72,31 +55,31 @@ impl ArchiverMetrics {
 #[derive(Clone, Copy, Debug)]
 struct Update {
     at: Instant,
-    progress: ArchiveProgress,
+    progress: Status,
 }
 
 impl Update {
-    fn progress_at(self, now: Instant) -> ArchiveProgress {
-        ArchiveProgress { age: self.progress.age.map(|age| age + now.since(self.at)), ..self.progress }
+    fn progress_at(self, now: Instant) -> Status {
+        Status { age: self.progress.age + now.since(self.at), ..self.progress }
     }
 }
 
-fn answer(request: Request, group: u32, progress: ArchiveProgress, uptime: Duration) -> Response {
-    match (request, progress.age) {
-        (Request::Metrics, _) => Response::new("200 OK", render(group, progress, uptime)),
-        (Request::Ready, None) => Response::not_ready("the archive has not caught up yet"),
-        (Request::Ready, Some(age)) if age >= READY_AGE_MAX => {
-            Response::not_ready(format_args!("the archive is {} s behind", age.as_secs()))
+fn answer(request: Request, group: u32, progress: Status, uptime: Duration) -> Response {
+    match request {
+        Request::Metrics => Response::new("200 OK", render(group, progress, uptime)),
+        Request::Ready if !progress.has_caught_up => Response::not_ready("the archive has not caught up yet"),
+        Request::Ready if progress.age >= READY_AGE_MAX => {
+            Response::not_ready(format_args!("the archive is {} s behind", progress.age.as_secs()))
         }
         _ => Response::new("200 OK", "ok\n"),
     }
 }
 
-fn render(group: u32, progress: ArchiveProgress, uptime: Duration) -> String {
+fn render(group: u32, progress: Status, uptime: Duration) -> String {
     let gauges = ArchiveGauges {
-        age_us: progress.age.unwrap_or(uptime).as_micros() as u64,
-        has_caught_up: progress.age.is_some().into(),
-        last_index: progress.last_index,
+        age_us: progress.age.as_micros() as u64,
+        has_caught_up: progress.has_caught_up.into(),
+        last_index: progress.archived,
     };
     let counters = ArchiveCounters {
         gaps: progress.gaps,
@@ -119,13 +102,13 @@ mod tests {
 
     const UPTIME: Duration = Duration::from_secs(500);
 
-    fn ask(request: Request, progress: ArchiveProgress) -> Response {
+    fn ask(request: Request, progress: Status) -> Response {
         answer(request, 7, progress, UPTIME)
     }
 
     #[test]
     fn the_age_grows_without_updates_until_the_archiver_is_not_ready() {
-        let progress = ArchiveProgress { age: Some(Duration::from_secs(5)), ..ArchiveProgress::default() };
+        let progress = Status { age: Duration::from_secs(5), has_caught_up: true, ..Status::default() };
         let update = Update { at: Instant::ZERO, progress };
         let after = |seconds| update.progress_at(Instant::ZERO + Duration::from_secs(seconds));
 
@@ -138,9 +121,10 @@ mod tests {
 
     #[test]
     fn an_archiver_that_has_never_caught_up_is_not_ready() {
-        assert_eq!(ask(Request::Ready, ArchiveProgress::default()).status, "503 Service Unavailable");
+        let progress = Update { at: Instant::ZERO, progress: Status::default() }.progress_at(Instant::ZERO + UPTIME);
+        assert_eq!(ask(Request::Ready, progress).body, "not ready: the archive has not caught up yet\n");
 
-        let text = ask(Request::Metrics, ArchiveProgress::default()).body;
+        let text = ask(Request::Metrics, progress).body;
         for (name, value) in
             [("archive_age_seconds", 500), ("archive_has_caught_up", 0), ("process_uptime_seconds", 500)]
         {

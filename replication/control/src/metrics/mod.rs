@@ -47,7 +47,7 @@ use mio::{Poll, Waker};
 use r2p2::{Address, Instant};
 use r2p2_udp::Clock;
 
-pub use self::archiver::{ArchiveProgress, ArchiverMetrics};
+pub use self::archiver::ArchiverMetrics;
 use self::connections::{Connections, STOP};
 pub(crate) use self::gauges::SupervisorCounters;
 use self::http::{Request, Response};

@@ -6,10 +6,10 @@ use std::sync::atomic::Ordering;
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
-use hovercraft_archive::{Archive, ArchiveError, Archiver, ArchiverConfig, ArchiverError, Staging, Status, Target};
+use hovercraft_archive::{Archive, ArchiveError, Archiver, ArchiverConfig, ArchiverError, Staging, Target};
 use hovercraft_config::ClusterConfig;
 use hovercraft_control::admin::{BackupError, Operator};
-use hovercraft_control::metrics::{ArchiveProgress, ArchiverMetrics};
+use hovercraft_control::metrics::ArchiverMetrics;
 use hovercraft_core::ClusterId;
 use hovercraft_core::storage::StorageError;
 use hovercraft_runtime::storage::backups::Backup;
@@ -76,7 +76,7 @@ pub(super) fn run(
         }
 
         if let Some(metrics) = &metrics {
-            metrics.update(progress(archiver.status(operator.now())));
+            metrics.update(archiver.status(operator.now()));
         }
     }
 
@@ -84,17 +84,6 @@ pub(super) fn run(
     operator.finish_archiver(&mut archiver).map_err(|error| explain(error.into()))?;
     tracing::info!(entry = archiver.status(operator.now()).archived, "stopped archiving");
     Ok(ExitCode::SUCCESS)
-}
-
-fn progress(status: Status) -> ArchiveProgress {
-    ArchiveProgress {
-        age: status.has_caught_up.then_some(status.age),
-        last_index: status.archived,
-        gaps: status.gaps,
-        bases: status.bases,
-        base_failures: status.base_failures,
-        bytes: status.bytes,
-    }
 }
 
 /// The result of a job on the background thread.
