@@ -9,19 +9,45 @@ use crate::salt::{SECOND, WallTime};
 /// periods before and after, because nodes do not begin a period at the same instant.
 const PERIOD: WallTime = 86_400 * SECOND;
 
+/// The cache has `1 << CACHE_BITS` slots of 40 bytes.
+const CACHE_BITS: u32 = 10;
+
 /// Issues and checks address tokens, with which a client proves that it receives packets at its
 /// address.
 #[derive(Debug)]
 pub(crate) struct Tokens {
     key: GateKey,
-    /// Cache of the last token: ((client key number, address, period), token). Packets of one
-    /// client often follow each other.
-    last: Option<((u32, Address, u64), u64)>,
+    /// A direct-mapped cache, because every request and every reply needs its client's token. It is
+    /// not kept with the client's salt, which a reply does not know. A collision only costs a hash.
+    cache: Box<[Cached]>,
+}
+
+/// Everything that a token depends on, apart from the secret.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+struct Subject {
+    client: u32,
+    address: Address,
+    period: u64,
+}
+
+impl Subject {
+    fn slot(&self) -> usize {
+        let word = self.address.word() ^ u64::from(self.client) << 32 ^ self.period;
+        (word.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> (u64::BITS - CACHE_BITS)) as usize
+    }
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Cached {
+    subject: Subject,
+    /// 0 in an empty slot.
+    token: u64,
 }
 
 impl Tokens {
     pub(crate) fn new(secret: &Secret) -> Self {
-        Self { key: GateKey(secret.expand(&[b"addresses"])), last: None }
+        let empty = Cached { subject: Subject { client: 0, address: Address::NONE, period: 0 }, token: 0 };
+        Self { key: GateKey(secret.expand(&[b"addresses"])), cache: vec![empty; 1 << CACHE_BITS].into() }
     }
 
     /// Returns the address token for the client with the key number `client` at `address`. By
@@ -31,20 +57,50 @@ impl Tokens {
         // apart.
         let address = if address.ip().is_loopback() { address } else { Address::new(address.ip(), 0) };
         let period = now / PERIOD;
-        if let Some((_, token)) = self.last.filter(|(input, _)| *input == (client, address, period)) {
-            return token;
+        let subject = Subject { client, address, period };
+        let cached = &mut self.cache[subject.slot()];
+        if cached.subject == subject && cached.token != 0 {
+            return cached.token;
         }
+
         let mut bytes = [0; 6 + Address::LEN];
         bytes[..4].copy_from_slice(&client.to_be_bytes());
         bytes[4..6].copy_from_slice(&(period as u16).to_be_bytes());
         bytes[6..].copy_from_slice(&address.to_bytes());
         let token = self.key.tag(&bytes).max(1);
-        self.last = Some(((client, address, period), token));
+        *cached = Cached { subject, token };
         token
     }
 
     pub(crate) fn is_valid(&mut self, now: WallTime, client: u32, address: Address, token: u64) -> bool {
         let times = [now, now.saturating_sub(PERIOD), now + PERIOD];
         token != 0 && times.into_iter().any(|time| self.issue(time, client, address) == token)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+    use std::net::Ipv4Addr;
+
+    use super::*;
+
+    #[test]
+    fn a_cached_token_belongs_to_one_key_address_and_period() {
+        let mut tokens = Tokens::new(&Secret::new([7; Secret::LEN]));
+        // There are more subjects than slots, so some of each kind collide.
+        let mut issue_all = || {
+            let mut issued = Vec::new();
+            for n in 2..2 + (2u16 << CACHE_BITS) {
+                issued.push(tokens.issue(0, n.into(), Address::v4(Ipv4Addr::LOCALHOST, 1)));
+                issued.push(tokens.issue(0, 1, Address::v4(Ipv4Addr::LOCALHOST, n)));
+                issued.push(tokens.issue(u64::from(n) * PERIOD, 1, Address::v4(Ipv4Addr::LOCALHOST, 1)));
+            }
+            issued
+        };
+
+        let first = issue_all();
+        assert_eq!(BTreeSet::from_iter(&first).len(), first.len());
+        assert_eq!(issue_all(), first);
     }
 }
