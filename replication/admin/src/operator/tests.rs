@@ -7,7 +7,7 @@ use hovercraft_core::client::{Contacts, Endpoint, EndpointOutput, Receivers, Rec
 use hovercraft_core::membership::Membership;
 use hovercraft_core::node::AdminRequest;
 use r2p2::client::ClientConfig;
-use r2p2::server::{Server, ServerConfig, ServerEvent, Via};
+use r2p2::server::{Datagram, Server, ServerConfig, ServerEvent, Via};
 use r2p2::wire::BASE_PACKET_MAX;
 
 use super::*;
@@ -30,10 +30,10 @@ impl Network {
             return;
         }
         let mut server = Server::new(ServerConfig::default());
-        server.handle_datagram(self.now, Via::Unicast, address(9), packet);
-        while let Some(event) = server.poll_event() {
-            let ServerEvent::Request(request) = event else { continue };
-            let request = AdminRequest::new(request.from, request.message);
+        let mut datagram = Datagram::parse(packet);
+        let event = server.handle_datagram(self.now, Via::Unicast, address(9), &mut datagram);
+        if let Some(ServerEvent::Request(request)) = event {
+            let request = AdminRequest::new(request);
             assert!(matches!(request.decode(), Ok(AdminMessage::Query(Query::Members))), "only queries are sent");
 
             let reply = foreign_report().encode();

@@ -22,7 +22,7 @@ use hovercraft_core::storage::Identity;
 use prost::Message as _;
 use r2p2::client::Completion;
 use r2p2::message::{MessageHead, write_packets};
-use r2p2::server::{Server, ServerConfig, ServerEvent, Via};
+use r2p2::server::{Datagram, Server, ServerConfig, ServerEvent, Via};
 use r2p2::wire::{BASE_PACKET_MAX, Extensions, Header, MessageType, Packet, Policy};
 use r2p2::{Address, Instant};
 
@@ -144,17 +144,16 @@ impl<'a> Listener<'a> {
     fn handle_request(&mut self, from: Address, packet: &[u8]) {
         let now = self.host.now();
         self.server.handle_timeout(now);
-        self.server.handle_datagram(now, Via::Unicast, from, packet);
-        while let Some(event) = self.server.poll_event() {
-            let ServerEvent::Request(request) = event else { continue };
-            if request.message.extensions.admin {
-                let request = AdminRequest::new(request.from, request.message);
-                let reply = request.decode().map_or_else(|refusal| refusal.encode(), |message| self.reply(message));
-                request
-                    .respond(0, &reply, BASE_PACKET_MAX, &mut |packet| self.host.send(Socket::Requests, from, packet));
-            }
+
+        let mut datagram = Datagram::parse(packet);
+        if let Some(ServerEvent::Request(request)) = self.server.handle_datagram(now, Via::Unicast, from, &mut datagram)
+            && request.extensions.admin
+        {
+            let request = AdminRequest::new(request);
+            let reply = request.decode().map_or_else(|refusal| refusal.encode(), |message| self.reply(message));
+            request.respond(0, &reply, BASE_PACKET_MAX, &mut |packet| self.host.send(Socket::Requests, from, packet));
         }
-        while self.server.poll_too_long().is_some() || self.server.poll_transmit().is_some() {}
+        while self.server.poll_transmit().is_some() {}
     }
 
     fn reply(&mut self, message: AdminMessage) -> Bytes {

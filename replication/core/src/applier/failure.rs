@@ -17,7 +17,7 @@ use crate::table::UNREADABLE;
 pub struct ApplyPanic {
     /// Index of the log entry on which the service panicked.
     pub index: LogIndex,
-    /// Digest that identifies the request.
+    /// Digest that identifies the request, or 0 if it has none, as in mode `unreplicated`.
     pub identity: Digest,
     /// Address of the client that sent the request.
     pub client: Address,
@@ -45,9 +45,10 @@ impl fmt::Display for ApplyPanic {
                  corrected program of the same version"
             );
         }
+        let request = if identity.0 == 0 { "a request".to_owned() } else { format!("request {identity}") };
         write!(
             f,
-            "the service panicked on entry {index}, request {identity} of client {client}: {message}. The request begins \
+            "the service panicked on entry {index}, {request} of client {client}: {message}. The request begins \
              with \"{}\". Every node would panic on this entry. The cluster executes nothing more until an operator \
              skips the request with `hovercraft cluster skip {index}`, or starts all nodes with a corrected service",
             body_start.escape_ascii()

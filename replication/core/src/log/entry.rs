@@ -72,6 +72,7 @@ pub struct RequestHead {
     /// Nonce of a request without a session, which every reply echoes; 0 if the request has none.
     pub nonce: u64,
     /// Identity of the request: a keyed hash over the body and the fields listed at [`identity`].
+    /// It is 0 for a write in mode `unreplicated`, where nothing refers to it.
     pub identity: Digest,
     /// Length of the body in bytes.
     pub body_len: u32,

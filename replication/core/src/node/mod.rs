@@ -314,7 +314,6 @@ impl Node {
             return;
         }
         self.parts.intake.handle_timeout(now);
-        self.take_requests();
         match self.state {
             State::Running => timeouts::handle(&mut self.parts),
             State::Unreplicated => unreplicated::handle_timeout(&mut self.parts),
@@ -340,24 +339,26 @@ impl Node {
         // (`can_bodies_wait`), so their wait is no sign of load.
         let is_load = via == Via::Unicast || self.parts.raft().other_leader().is_none();
         self.parts.load.note_socket_wait(now, now.since(arrived), is_load);
-        self.parts.intake.handle_packet(now, arrived.min(now), via, from, packet);
-        let is_for_log = self.take_requests() || Intake::is_part_for_log(packet);
-        let is_for_all = via == Via::Group || self.parts.config.unicast;
-        self.parts.out.counters_mut().client_packets_for_all += u64::from(is_for_log && is_for_all);
-    }
 
-    /// Handles the complete messages of clients. Returns whether one was a new request for the log.
-    fn take_requests(&mut self) -> bool {
-        let (parts, mut is_new) = (&mut self.parts, false);
-        match self.state {
-            State::Running => is_new = replication::take_requests(parts),
-            State::Unreplicated => unreplicated::take_requests(parts),
-            State::Repairing(_) => repairing::take_requests(parts),
-        }
-        if let Some(misdirected) = parts.intake.flush(context!(parts)) {
+        let parts = &mut self.parts;
+        let mut incoming =
+            parts.intake.handle_packet(arrived.min(now), via, from, packet, &parts.bodies, context!(parts));
+        let is_new = match (&mut incoming, &self.state) {
+            (Some(incoming), State::Running) => replication::handle_incoming(parts, incoming),
+            (Some(incoming), State::Unreplicated) => {
+                unreplicated::handle_incoming(parts, incoming);
+                false
+            }
+            // A repairing node serves only operators, whose requests the intake has passed on.
+            (Some(_), State::Repairing(_)) | (None, _) => false,
+        };
+        if let Some(misdirected) = parts.intake.flush(&mut parts.out) {
             parts.peers.report_misdirected(misdirected);
         }
-        is_new
+
+        let is_for_log = is_new || Intake::is_part_for_log(packet);
+        let is_for_all = via == Via::Group || parts.config.unicast;
+        parts.out.counters_mut().client_packets_for_all += u64::from(is_for_log && is_for_all);
     }
 
     /// Whether the I/O loop may postpone reading client requests from their socket until some other

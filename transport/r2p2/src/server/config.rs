@@ -16,12 +16,6 @@ pub struct ServerConfig {
     /// Accept requests that name no cluster. Clients of other implementations cannot name one. A
     /// server that accepts them needs addresses that no other cluster uses.
     pub anonymous: bool,
-    /// Limit on events that wait to be polled. Further events are dropped and counted. Events have
-    /// no age limit, because the caller polls them after each datagram or batch of datagrams.
-    pub events_max: usize,
-    /// Limit on the bytes of request bodies in waiting events. An event is always accepted if it is
-    /// the only one.
-    pub events_bytes_max: usize,
     /// Limit on packets that wait to be polled. Further packets are dropped and counted.
     pub transmits_max: usize,
     /// Limit on the RPC ids (client address and request id) that the server remembers having sent
@@ -31,15 +25,13 @@ pub struct ServerConfig {
 
 impl Default for ServerConfig {
     /// Returns the defaults: no gateway or router may forward requests, and requests that name no
-    /// cluster are accepted. Up to 4096 events with 64 MiB, and 4096 outgoing packets, may wait to
-    /// be polled. Up to 16 384 acknowledged RPC ids are remembered.
+    /// cluster are accepted. Up to 4096 outgoing packets may wait to be polled. Up to 16,384
+    /// acknowledged RPC ids are remembered.
     fn default() -> Self {
         Self {
             reassembly: ReassemblyLimits::default(),
             forwarders: BTreeSet::new(),
             anonymous: true,
-            events_max: 4096,
-            events_bytes_max: 64 << 20,
             transmits_max: 4096,
             acknowledged_max: 16_384,
         }

@@ -41,9 +41,6 @@ crate::counters! {
     packets_refused_other_cluster,
     /// Request packets refused because they carry no cluster id, and this server requires one.
     packets_refused_without_cluster,
-    /// Events, such as received requests, that were dropped because the queue from which the caller
-    /// polls them had reached `events_max` or `events_bytes_max`.
-    events_dropped_full,
     /// Outgoing packets dropped because the server's send queue already held `transmits_max`
     /// packets.
     packets_dropped_full,

@@ -4,6 +4,7 @@
 mod acknowledged;
 mod config;
 mod counters;
+mod event;
 mod responses;
 mod shared_response;
 
@@ -14,33 +15,30 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 
-use crate::message::{Message, MessageHead, TooLong, write_packets};
+use crate::message::{MessageHead, TooLong, write_packets};
 use crate::reassembly::{Progress, Reassembler, Reject};
-use crate::wire::{Extensions, Feedback, Header, MessageType, Packet, Policy};
+use crate::wire::{Extensions, Feedback, Header, MessageType, Policy};
 use crate::{Address, DigestKey, Instant};
 
 use crate::wire::{inquired_packets, write_ack_for, write_lacking};
 pub use crate::wire::{write_ack, write_drop, write_feedback};
 pub use config::ServerConfig;
 pub use counters::ServerCounters;
+pub use event::{Datagram, IncomingRequest, ServerEvent, TooLongRequest, Via};
 pub use responses::{RESPONSE_BYTES_MAX, Responses};
 pub use shared_response::SharedResponse;
 
 use acknowledged::Acknowledged;
 
-/// Limit on the refused requests that wait for [`Server::poll_too_long`]. Further ones are only
-/// counted.
-pub const TOO_LONG_MAX: usize = 64;
-
 /// Server endpoint without I/O. It turns datagrams into requests.
 ///
 /// # Contract
 ///
-/// After calls of `handle_datagram`, `handle_timeout` or `acknowledge`, call
-/// [`poll_event`](Self::poll_event) and then [`poll_transmit`](Self::poll_transmit) until both
-/// return `None`. Call `handle_timeout` at the time that [`next_timeout`](Self::next_timeout)
-/// returns. Send packets from the port that receives unicast requests (protocol.md §3.1). Time must
-/// not run backwards.
+/// [`handle_datagram`](Self::handle_datagram) returns at most one event for each datagram. After
+/// that call, and after `acknowledge`, call [`poll_transmit`](Self::poll_transmit) until it returns
+/// `None`. Call `handle_timeout` at the time that [`next_timeout`](Self::next_timeout) returns. Send
+/// packets from the port that receives unicast requests (protocol.md §3.1). Time must not run
+/// backwards.
 ///
 /// # Multi-packet requests
 ///
@@ -75,62 +73,8 @@ pub struct Server {
     unicast_part: Option<(Address, u16)>,
     /// Latest time that the caller passed in.
     now: Instant,
-    events: VecDeque<ServerEvent>,
-    events_bytes: usize,
-    too_long: VecDeque<TooLongRequest>,
     transmits: VecDeque<(Address, Bytes)>,
     counters: ServerCounters,
-}
-
-/// Address to which a packet was sent.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub enum Via {
-    /// The packet was sent to this server's own address.
-    Unicast,
-    /// The packet was sent to an address that several servers share, such as a multicast address.
-    Group,
-}
-
-/// Event for the caller.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub enum ServerEvent {
-    /// A complete request.
-    Request(IncomingRequest),
-    /// Another server reports an answered request. Only gateways and routers receive this, not
-    /// servers behind them.
-    Feedback {
-        /// Address of the server that answered.
-        from: Address,
-        /// Identifies the request that the server at `from` reports as answered.
-        feedback: Feedback,
-    },
-    /// The first packet of a multi-packet request has arrived, addressed to the whole group of
-    /// servers. The client waits for one server to [`acknowledge`](Server::acknowledge) it before
-    /// sending the remaining packets.
-    Handshake {
-        /// Address of the client.
-        from: Address,
-        /// The client's number for the request.
-        rid: u16,
-        /// The R2P2 header extensions in the first packet of the request.
-        extensions: Extensions,
-    },
-}
-
-/// A complete request.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct IncomingRequest {
-    /// Address for the reply: the client, which for a forwarded request differs from the packet's
-    /// source.
-    pub from: Address,
-    /// How the request arrived: by unicast, or at the address of the whole server group. For a
-    /// multi-packet request, the packet that completed it decides. As an exception, a request with
-    /// a session counts as unicast if any of its packets has just arrived by unicast.
-    pub via: Via,
-    /// Arrival time of the request's earliest packet.
-    pub began: Instant,
-    /// The request.
-    pub message: Message,
 }
 
 /// A request that the server ignored because it carries the id of another cluster, or lacks a
@@ -144,22 +88,6 @@ pub struct Misdirected {
     pub cluster: Option<u64>,
 }
 
-/// A request that was refused for its length.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct TooLongRequest {
-    /// Address for the reply.
-    pub from: Address,
-    /// Whether the packet that exceeded the request length limit was sent to this server's own
-    /// address or to the group's.
-    pub via: Via,
-    /// Header of the packet with which the request exceeded the length limit. If that is not the
-    /// request's first packet, some header extensions may be missing, but never the one that names
-    /// the session.
-    pub head: MessageHead,
-    /// The limit in bytes that the request's length has exceeded.
-    pub limit: usize,
-}
-
 impl Server {
     /// Creates a server that has received nothing.
     pub fn new(config: ServerConfig) -> Self {
@@ -171,41 +99,42 @@ impl Server {
             misdirected: None,
             unicast_part: None,
             now: Instant::ZERO,
-            events: VecDeque::new(),
-            events_bytes: 0,
-            too_long: VecDeque::new(),
             transmits: VecDeque::new(),
             counters: ServerCounters::default(),
             config,
         }
     }
 
-    /// Processes a UDP payload from `from`. No input causes a panic.
+    /// Processes a datagram from `from`, and returns what the caller has to handle, if anything. No
+    /// input causes a panic.
     ///
     /// `now` may be the time at which the datagram has arrived in its socket, even if that is before
-    /// the time of an earlier call.
-    pub fn handle_datagram(&mut self, now: Instant, via: Via, from: Address, packet: &[u8]) {
+    /// the time of an earlier call. Pass each `datagram` only once: if it completes a multi-packet
+    /// request, it receives the header extensions of that request.
+    pub fn handle_datagram<'a>(
+        &mut self,
+        now: Instant,
+        via: Via,
+        from: Address,
+        datagram: &'a mut Datagram<'_>,
+    ) -> Option<ServerEvent<'a>> {
         self.now = now;
         self.counters.packets_received += 1;
-        let packet = match Packet::new_checked(packet) {
-            Ok(packet) => packet,
-            Err(error) => return self.reject(error.into()),
-        };
-        let parsed = Header::parse(&packet);
-        let header = match parsed {
-            Ok(ref header) => header,
-            Err(error) => return self.reject(error.into()),
-        };
+        let (header, payload) = datagram.parts().map_err(|error| self.reject(error.into())).ok()?;
+
         match header.kind {
-            MessageType::Request => self.handle_request(via, from, header, packet.payload()),
-            MessageType::Feedback => self.handle_feedback(from, packet.payload()),
+            MessageType::Request => self.handle_request(via, from, header, payload),
+            MessageType::Feedback => self.handle_feedback(from, payload),
             MessageType::Response
             | MessageType::Ack
             | MessageType::Drop
             | MessageType::RaftRequest
             | MessageType::RaftReply
             | MessageType::RaftMessage
-            | MessageType::Event => self.counters.packets_refused_unexpected_type += 1,
+            | MessageType::Event => {
+                self.counters.packets_refused_unexpected_type += 1;
+                None
+            }
         }
     }
 
@@ -222,21 +151,8 @@ impl Server {
         self.reassembler.next_expiry()
     }
 
-    /// Returns the oldest event.
-    #[inline]
-    pub fn poll_event(&mut self) -> Option<ServerEvent> {
-        self.events_bytes -= self.events.front()?.bytes();
-        self.events.pop_front()
-    }
-
-    /// Removes and returns the oldest request that was refused for being too long. The caller
-    /// decides whether to answer it with TOO LARGE. Calling this method is optional: if it is never
-    /// called, these requests just get no answer.
-    pub fn poll_too_long(&mut self) -> Option<TooLongRequest> {
-        self.too_long.pop_front()
-    }
-
     /// Returns the oldest packet to send to a client.
+    #[inline]
     pub fn poll_transmit(&mut self) -> Option<(Address, Bytes)> {
         self.transmits.pop_front()
     }
@@ -305,8 +221,6 @@ impl Server {
     ///
     /// A description of the first invariant that does not hold, which is a bug in the server.
     pub fn check(&self) -> Result<(), String> {
-        let bytes: usize = self.events.iter().map(ServerEvent::bytes).sum();
-        invariant!(bytes == self.events_bytes, "the server counts {} of {bytes} bytes of events", self.events_bytes);
         self.acknowledged.check()?;
         self.reassembler.check()
     }
@@ -335,76 +249,106 @@ pub fn write_response(
 
 /// Handling of received packets.
 impl Server {
-    fn handle_request(&mut self, via: Via, from: Address, header: &Header, body: &[u8]) {
+    fn handle_request<'a>(
+        &mut self,
+        via: Via,
+        from: Address,
+        header: &'a mut Header,
+        body: &[u8],
+    ) -> Option<ServerEvent<'a>> {
         let from = match header.extensions.forwarded {
             None => from,
             Some(forwarded) if self.config.forwarders.contains(&from) => forwarded.client,
             Some(_) => {
                 guard!("r2p2-unknown-forwarder");
                 self.counters.packets_refused_unknown_forwarder += 1;
-                return;
+                return None;
             }
         };
         if !from.is_host() {
             self.counters.packets_refused_unusable_source += 1;
-            return;
+            return None;
         }
         if !self.is_addressed(from, header) {
-            return;
+            return None;
         }
+
         if let Some(packets) = inquired_packets(header, body) {
-            return self.name_missing(from, header, packets);
+            self.name_missing(from, header, packets);
+            return None;
         }
         if header.wants_ack() {
             if via == Via::Group && !self.acknowledging {
                 self.counters.handshakes_unacknowledged += 1;
-                return;
+                return None;
             }
             if self.acknowledged.is_recent(self.now, (from, header.rid)) {
                 self.counters.handshakes_retransmitted += 1;
-                return;
+                return None;
             }
         }
-        if header.first && header.last {
-            return match self.reassembler.pass_through(header, body) {
-                Ok(body) => {
-                    self.deliver(IncomingRequest { from, via, began: self.now, message: Message::of(header, body) })
-                }
-                Err(reject) => self.refuse(via, from, header, reject),
-            };
+
+        if !(header.first && header.last) {
+            return self.assemble(via, from, header, body);
         }
+        match self.reassembler.pass_through(header, body) {
+            Ok(body) => Some(self.deliver(via, from, self.now, header, body)),
+            Err(reject) => self.refuse(via, from, header, reject),
+        }
+    }
+
+    /// Adds a packet to its multi-packet request.
+    fn assemble<'a>(
+        &mut self,
+        via: Via,
+        from: Address,
+        header: &'a mut Header,
+        body: &[u8],
+    ) -> Option<ServerEvent<'a>> {
         if via == Via::Unicast {
             self.unicast_part = Some((from, header.rid));
         }
+
         match self.reassembler.assemble(self.now, from, header, body) {
             Ok(Progress::Complete(message, began)) => {
                 // A client sends each packet to the group first, so that copy completes the request.
                 let has_unicast = self.unicast_part.take_if(|part| *part == (from, header.rid)).is_some();
                 let via = if has_unicast && message.extensions.session.is_some() { Via::Unicast } else { via };
-                self.deliver(IncomingRequest { from, via, began, message });
+
+                // The event borrows `header`, but must describe the first packet.
+                header.policy = message.policy;
+                header.rid = message.rid;
+                header.extensions = message.extensions;
+                Some(self.deliver(via, from, began, header, message.body))
             }
             Ok(Progress::Started | Progress::Copy) if header.wants_ack() => self.shake_hands(via, from, header),
             Ok(_) if header.last && header.extensions.session.is_some_and(|session| session.client != 0) => {
                 self.name_missing(from, header, header.order);
+                None
             }
-            Ok(Progress::Started | Progress::Copy | Progress::Partial) => {}
+            Ok(Progress::Started | Progress::Copy | Progress::Partial) => None,
             Err(reject) => self.refuse(via, from, header, reject),
         }
     }
 
-    /// Queues a complete request for the caller. It is inlined, because each call would copy the
-    /// request.
+    /// Records that a request is complete, and returns its event.
     #[inline(always)]
-    fn deliver(&mut self, request: IncomingRequest) {
-        self.acknowledged.complete((request.from, request.message.rid));
-        if self.admit_event(request.message.body.len()) {
-            self.counters.requests_received += 1;
-            self.events.push_back(ServerEvent::Request(request));
-        }
+    fn deliver<'a>(
+        &mut self,
+        via: Via,
+        from: Address,
+        began: Instant,
+        header: &'a Header,
+        body: Bytes,
+    ) -> ServerEvent<'a> {
+        let Header { policy, rid, ref extensions, .. } = *header;
+        self.acknowledged.complete((from, rid));
+        self.counters.requests_received += 1;
+        ServerEvent::Request(IncomingRequest { from, via, began, policy, rid, extensions, body })
     }
 
     /// Counts a rejected packet of a request, and reports the request if it is too long.
-    fn refuse(&mut self, via: Via, from: Address, header: &Header, reject: Reject) {
+    fn refuse<'a>(&mut self, via: Via, from: Address, header: &'a Header, reject: Reject) -> Option<ServerEvent<'a>> {
         self.reject(reject);
         // Only the receiver of such a copy may be able to answer, whichever copy it has refused
         // first.
@@ -412,14 +356,11 @@ impl Server {
         let limit = match reject {
             Reject::MessageTooLong { limit, .. } | Reject::BytesFull { limit, .. } => limit,
             Reject::RestOfTooLong if asks_again => self.reassembler.limits().message_max,
-            _ => return,
+            _ => return None,
         };
+
         self.counters.requests_refused_too_long += 1;
-        if self.too_long.len() < TOO_LONG_MAX {
-            let Header { kind, policy, rid, extensions, .. } = *header;
-            let head = MessageHead { kind, policy, rid, extensions };
-            self.too_long.push_back(TooLongRequest { from, via, head, limit });
-        }
+        Some(ServerEvent::TooLong(TooLongRequest { from, via, rid: header.rid, extensions: &header.extensions, limit }))
     }
 
     /// Returns whether the request of this packet is for the cluster of this server. Admin requests
@@ -459,58 +400,28 @@ impl Server {
         self.transmits.push_back((from, write_lacking(header, missing)));
     }
 
-    fn shake_hands(&mut self, via: Via, from: Address, header: &Header) {
-        let Header { rid, extensions, .. } = *header;
+    fn shake_hands<'a>(&mut self, via: Via, from: Address, header: &'a Header) -> Option<ServerEvent<'a>> {
+        let Header { rid, ref extensions, .. } = *header;
         match via {
-            Via::Unicast => self.acknowledge(from, rid, &extensions),
+            Via::Unicast => {
+                self.acknowledge(from, rid, extensions);
+                None
+            }
             Via::Group => {
-                if self.admit_event(0) {
-                    self.events.push_back(ServerEvent::Handshake { from, rid, extensions });
-                    self.counters.handshakes_received += 1;
-                }
+                self.counters.handshakes_received += 1;
+                Some(ServerEvent::Handshake { from, rid, extensions })
             }
         }
     }
 
-    fn handle_feedback(&mut self, from: Address, payload: &[u8]) {
-        match Feedback::parse(payload) {
-            Ok(feedback) => {
-                if self.admit_event(0) {
-                    self.events.push_back(ServerEvent::Feedback { from, feedback });
-                    self.counters.feedback_received += 1;
-                }
-            }
-            Err(error) => self.reject(error.into()),
-        }
-    }
-
-    /// Reserves room in the event queue for an event with a body of `len` bytes, which the caller
-    /// then queues. Returns `false` if the queue is full.
-    fn admit_event(&mut self, len: usize) -> bool {
-        let bytes = self.events_bytes.saturating_add(len);
-        let full = self.events.len() >= self.config.events_max
-            || bytes > self.config.events_bytes_max && !self.events.is_empty();
-        if full {
-            self.counters.events_dropped_full += 1;
-            return false;
-        }
-        self.events_bytes = bytes;
-        true
+    fn handle_feedback(&mut self, from: Address, payload: &[u8]) -> Option<ServerEvent<'static>> {
+        let feedback = Feedback::parse(payload).map_err(|error| self.reject(error.into())).ok()?;
+        self.counters.feedback_received += 1;
+        Some(ServerEvent::Feedback { from, feedback })
     }
 
     fn reject(&mut self, reject: Reject) {
         tracing::trace!(%reject, "packet refused");
         self.counters.rejected.count(&reject);
-    }
-}
-
-impl ServerEvent {
-    /// Returns the length in bytes of the request body in this event; 0 if the event is not a
-    /// request.
-    fn bytes(&self) -> usize {
-        match self {
-            Self::Request(request) => request.message.body.len(),
-            Self::Feedback { .. } | Self::Handshake { .. } => 0,
-        }
     }
 }

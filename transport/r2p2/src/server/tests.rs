@@ -21,10 +21,10 @@ fn receives_a_request_of_the_c_implementation() {
     world.receive(Via::Unicast, b"\xcc\x08\x00\xc0\x12\x34\x00\x01body");
     let request = world.request();
     assert_eq!((request.from, request.via), (CLIENT, Via::Unicast));
-    let head = MessageHead { policy: Policy::LoadBalanced, ..plain(0x1234) };
-    assert_eq!((request.message.head(), &request.message.body[..]), (head, &b"body"[..]));
+    assert_eq!((request.policy, request.rid), (Policy::LoadBalanced, 0x1234));
+    assert_eq!((request.extensions, &request.body[..]), (&Extensions::default(), &b"body"[..]));
     world.assert_quiet();
-    assert_eq!(world.0.counters().requests_received, 1);
+    assert_eq!(world.server.counters().requests_received, 1);
 }
 
 #[test]
@@ -44,9 +44,9 @@ fn multi_packet_requests_by_unicast_are_acknowledged_at_once() {
     for packet in &packets[1..] {
         world.receive(Via::Unicast, packet);
     }
-    assert_eq!(world.request().message.body, body);
+    assert_eq!(world.request().body, body);
     world.assert_quiet();
-    assert_eq!(world.0.next_timeout(), None);
+    assert_eq!(world.server.next_timeout(), None);
 }
 
 #[test]
@@ -74,8 +74,8 @@ fn a_copy_of_the_first_packet_is_not_acknowledged_again() {
     world.request();
     world.receive_at(NOW + COPY_AGE_MAX, Via::Unicast, &packets[0]);
     world.assert_quiet();
-    assert_eq!(world.0.counters().handshakes_retransmitted, 2);
-    assert_eq!(world.0.reassembler().held_messages(), 0, "a late copy must not create a slot");
+    assert_eq!(world.server.counters().handshakes_retransmitted, 2);
+    assert_eq!(world.server.reassembler().held_messages(), 0, "a late copy must not create a slot");
 }
 
 /// A lost ACK must not stop a client that retransmits.
@@ -96,7 +96,7 @@ fn a_retransmitted_first_packet_is_acknowledged_again() {
         for packet in &packets[1..] {
             world.receive_at(now, Via::Unicast, packet);
         }
-        assert_eq!(world.request().message.body, body);
+        assert_eq!(world.request().body, body);
         world.assert_quiet();
     }
 }
@@ -107,12 +107,12 @@ fn the_caller_decides_on_handshakes_through_the_group() {
     let (body, packets) = large(7);
     world.receive(Via::Group, &packets[0]);
     assert_eq!(
-        world.0.poll_event(),
-        Some(ServerEvent::Handshake { from: CLIENT, rid: 7, extensions: Extensions::default() })
+        world.events.pop_front(),
+        Some(ServerEvent::Handshake { from: CLIENT, rid: 7, extensions: &Extensions::default() })
     );
     world.assert_quiet();
-    world.0.acknowledge(CLIENT, 7, &Extensions::default());
-    world.0.acknowledge(CLIENT, 7, &Extensions::default());
+    world.server.acknowledge(CLIENT, 7, &Extensions::default());
+    world.server.acknowledge(CLIENT, 7, &Extensions::default());
     assert_eq!(world.acks(), [(CLIENT, write_ack(7))]);
     world.receive(Via::Group, &packets[0]);
     world.assert_quiet();
@@ -120,9 +120,9 @@ fn the_caller_decides_on_handshakes_through_the_group() {
         world.receive(Via::Unicast, packet);
     }
     let request = world.request();
-    assert_eq!((request.via, request.message.body), (Via::Unicast, Bytes::from(body)));
+    assert_eq!((request.via, request.body), (Via::Unicast, Bytes::from(body)));
     world.assert_quiet();
-    assert_eq!((world.0.counters().handshakes_received, world.0.counters().acks_sent), (1, 1));
+    assert_eq!((world.server.counters().handshakes_received, world.server.counters().acks_sent), (1, 1));
 }
 
 #[test]
@@ -132,8 +132,8 @@ fn an_unanswered_group_handshake_is_reported_again() {
     for _ in 0..2 {
         world.receive(Via::Group, &packets[0]);
         assert_eq!(
-            world.0.poll_event(),
-            Some(ServerEvent::Handshake { from: CLIENT, rid: 7, extensions: Extensions::default() })
+            world.events.pop_front(),
+            Some(ServerEvent::Handshake { from: CLIENT, rid: 7, extensions: &Extensions::default() })
         );
     }
 }
@@ -141,12 +141,12 @@ fn an_unanswered_group_handshake_is_reported_again() {
 #[test]
 fn a_server_that_does_not_acknowledge_stores_no_first_packets() {
     let mut world = World::default();
-    world.0.set_acknowledging(false);
+    world.server.set_acknowledging(false);
     let (_, packets) = large(7);
     world.receive(Via::Group, &packets[0]);
     world.assert_quiet();
-    assert_eq!(world.0.reassembler().held_messages(), 0);
-    assert_eq!(world.0.counters().handshakes_unacknowledged, 1);
+    assert_eq!(world.server.reassembler().held_messages(), 0);
+    assert_eq!(world.server.counters().handshakes_unacknowledged, 1);
     // It still accepts unicast requests, and requests that need no ACK.
     world.receive(Via::Unicast, &packets[0]);
     assert_eq!(world.acks().len(), 1);
@@ -154,7 +154,7 @@ fn a_server_that_does_not_acknowledge_stores_no_first_packets() {
     for packet in &packets {
         world.receive(Via::Group, packet);
     }
-    assert_eq!(world.request().message.body, body);
+    assert_eq!(world.request().body, body);
 }
 
 #[test]
@@ -166,10 +166,20 @@ fn requests_without_handshake_are_not_acknowledged() {
             world.receive(via, packet);
         }
         let request = world.request();
-        assert_eq!((request.via, request.message.body), (via, Bytes::from(body)));
-        assert!(request.message.extensions.session.is_some());
+        assert_eq!((request.via, request.body), (via, Bytes::from(body)));
+        assert!(request.extensions.session.is_some());
         world.assert_quiet();
     }
+}
+
+#[test]
+fn a_multi_packet_request_has_the_extensions_of_its_first_packet() {
+    let mut world = World::default();
+    let extensions = Extensions { no_handshake: true, admin: true, ..Extensions::default() };
+    for packet in cut(&MessageHead { extensions, ..plain(7) }, &numbered(4000)) {
+        world.receive(Via::Unicast, &packet);
+    }
+    assert_eq!(world.request().extensions, &extensions);
 }
 
 #[test]
@@ -179,14 +189,14 @@ fn forwarded_requests_belong_to_the_client() {
     let head = MessageHead { extensions: Extensions { forwarded, ..Extensions::default() }, ..plain(7) };
     for body in [numbered(5), numbered(4000)] {
         for packet in cut(&head, &body) {
-            world.0.handle_datagram(NOW, Via::Unicast, ROUTER, &packet);
+            world.receive_from(NOW, Via::Unicast, ROUTER, &packet);
         }
         let request = world.request();
-        assert_eq!((request.from, request.message.body), (CLIENT, Bytes::from(body)));
+        assert_eq!((request.from, request.body), (CLIENT, Bytes::from(body)));
     }
     assert_eq!(world.acks(), [(CLIENT, write_ack(7))], "the ACK goes to the client, not to the forwarder");
     // A request without the extension belongs to the forwarder itself.
-    world.0.handle_datagram(NOW, Via::Unicast, ROUTER, &cut(&plain(1), b"x")[0]);
+    world.receive_from(NOW, Via::Unicast, ROUTER, &cut(&plain(1), b"x")[0]);
     assert_eq!(world.request().from, ROUTER);
 }
 
@@ -200,11 +210,11 @@ fn packets_of_two_clients_behind_one_forwarder_do_not_mix() {
         cut(&MessageHead { extensions, ..plain(7) }, &[byte; 3000])
     });
     for packet in [&packets[0], &others[0], &packets[1], &others[1], &others[2], &packets[2]] {
-        world.0.handle_datagram(NOW, Via::Unicast, ROUTER, packet);
+        world.receive_from(NOW, Via::Unicast, ROUTER, packet);
     }
     let requests = [world.request(), world.request()];
     assert_eq!(requests.each_ref().map(|request| request.from), [other, CLIENT]);
-    assert_eq!(requests.each_ref().map(|request| request.message.body[2999]), [2, 1]);
+    assert_eq!(requests.each_ref().map(|request| request.body[2999]), [2, 1]);
 }
 
 #[test]
@@ -214,10 +224,10 @@ fn forwarded_requests_from_other_addresses_are_dropped() {
     let head = MessageHead { extensions: Extensions { forwarded, ..Extensions::default() }, ..plain(7) };
     let strangers = [CLIENT, Address::new(ROUTER.ip(), 8001), Address::new(CLIENT.ip(), ROUTER.port())];
     for stranger in strangers {
-        world.0.handle_datagram(NOW, Via::Unicast, stranger, &cut(&head, b"x")[0]);
+        world.receive_from(NOW, Via::Unicast, stranger, &cut(&head, b"x")[0]);
     }
     world.assert_quiet();
-    assert_eq!(world.0.counters().packets_refused_unknown_forwarder, 3);
+    assert_eq!(world.server.counters().packets_refused_unknown_forwarder, 3);
 }
 
 #[test]
@@ -230,22 +240,22 @@ fn requests_from_unusable_sources_are_dropped() {
         Address::v4(Ipv4Addr::new(239, 1, 1, 1), 1),
     ];
     for source in sources {
-        world.0.handle_datagram(NOW, Via::Unicast, source, &large(7).1[0]);
+        world.receive_from(NOW, Via::Unicast, source, &large(7).1[0]);
         let forwarded = Some(Forwarded { client: source, hop: 1 });
         let head = MessageHead { extensions: Extensions { forwarded, ..Extensions::default() }, ..plain(7) };
-        world.0.handle_datagram(NOW, Via::Unicast, ROUTER, &cut(&head, b"x")[0]);
+        world.receive_from(NOW, Via::Unicast, ROUTER, &cut(&head, b"x")[0]);
     }
     world.assert_quiet();
-    assert_eq!(world.0.counters().packets_refused_unusable_source, 8);
+    assert_eq!(world.server.counters().packets_refused_unusable_source, 8);
 }
 
 #[test]
 fn feedback_is_reported_or_counted_as_malformed() {
     let mut world = World::default();
     let feedback = Feedback { rid: 3, client: CLIENT };
-    world.0.handle_datagram(NOW, Via::Unicast, ROUTER, &write_feedback(&feedback));
-    assert_eq!(world.0.poll_event(), Some(ServerEvent::Feedback { from: ROUTER, feedback }));
-    assert_eq!(world.0.counters().feedback_received, 1);
+    world.receive_from(NOW, Via::Unicast, ROUTER, &write_feedback(&feedback));
+    assert_eq!(world.events.pop_front(), Some(ServerEvent::Feedback { from: ROUTER, feedback }));
+    assert_eq!(world.server.counters().feedback_received, 1);
     world.receive(Via::Unicast, b"\xcc\x08\x20\xc0\0\0\0\x01short");
     world.assert_quiet();
     assert_eq!(world.rejected("packets_refused_bad_feedback"), 1);
@@ -266,7 +276,7 @@ fn other_message_types_are_counted() {
         world.receive(Via::Unicast, &cut(&MessageHead { kind, ..plain(1) }, b"x")[0]);
     }
     world.assert_quiet();
-    assert_eq!(world.0.counters().packets_refused_unexpected_type, 6);
+    assert_eq!(world.server.counters().packets_refused_unexpected_type, 6);
 }
 
 #[test]
@@ -279,8 +289,8 @@ fn malformed_packets_are_counted_by_reason() {
     for reason in ["packets_refused_truncated", "packets_refused_bad_magic", "packets_refused_bad_extension"] {
         assert_eq!(world.rejected(reason), 1);
     }
-    assert_eq!(world.0.counters().rejected.iter().map(|(_, count)| count).sum::<u64>(), 3);
-    assert_eq!(world.0.counters().packets_received, 3);
+    assert_eq!(world.server.counters().rejected.iter().map(|(_, count)| count).sum::<u64>(), 3);
+    assert_eq!(world.server.counters().packets_received, 3);
 }
 
 #[test]
@@ -294,69 +304,31 @@ fn request_length_at_the_limit_and_one_past_it() {
         for packet in &packets {
             world.receive(Via::Group, packet);
         }
-        assert_eq!(world.request().message.body, body);
-        assert_eq!(world.0.poll_too_long(), None);
+        assert_eq!(world.request().body, body);
+        world.assert_quiet();
 
         let (_, packets) = without_handshake(8, numbered(limit + 1));
         for packet in &packets {
             world.receive(Via::Group, packet);
         }
-        world.assert_quiet();
-        let too_long = world.0.poll_too_long().unwrap();
+        let Some(ServerEvent::TooLong(too_long)) = world.events.pop_front() else { panic!("expected a refusal") };
         assert_eq!((too_long.from, too_long.via, too_long.limit), (CLIENT, Via::Group, limit));
-        assert_eq!((too_long.head.rid, too_long.head.extensions.session.unwrap().seq), (8, 8));
-        assert_eq!(world.0.poll_too_long(), None, "a request is reported once");
-        assert_eq!(world.0.counters().requests_refused_too_long, 1);
+        assert_eq!((too_long.rid, too_long.extensions.session.unwrap().seq), (8, 8));
+        // A request is reported once.
+        world.assert_quiet();
+        assert_eq!(world.server.counters().requests_refused_too_long, 1);
     }
-}
-
-#[test]
-fn too_long_requests_at_the_limit_and_one_past_it() {
-    let reassembly = ReassemblyLimits { message_max: 0, ..ReassemblyLimits::default() };
-    let mut world = World::new(ServerConfig { reassembly, ..ServerConfig::default() });
-    for rid in 0..=TOO_LONG_MAX as u16 {
-        world.receive(Via::Unicast, &cut(&plain(rid), b"x")[0]);
-    }
-    assert_eq!(std::iter::from_fn(|| world.0.poll_too_long()).count(), TOO_LONG_MAX);
-    assert_eq!(world.0.counters().requests_refused_too_long, TOO_LONG_MAX as u64 + 1);
-}
-
-#[test]
-fn events_at_the_limit_and_one_past_it() {
-    let mut world = World::new(ServerConfig { events_max: 2, ..ServerConfig::default() });
-    for rid in 1..=3 {
-        assert_eq!(world.0.counters().events_dropped_full, 0);
-        world.receive(Via::Unicast, &cut(&plain(rid), b"x")[0]);
-    }
-    assert_eq!([world.request(), world.request()].map(|request| request.message.rid), [1, 2]);
-    world.assert_quiet();
-    assert_eq!((world.0.counters().events_dropped_full, world.0.counters().requests_received), (1, 2));
-}
-
-#[test]
-fn event_bytes_at_the_limit_and_one_past_it() {
-    let mut world = World::new(ServerConfig { events_bytes_max: 10, ..ServerConfig::default() });
-    for (rid, body) in [(1, &b"12345"[..]), (2, b"12345"), (3, b"1"), (4, b"")] {
-        world.receive(Via::Unicast, &cut(&plain(rid), body)[0]);
-    }
-    assert_eq!([world.request(), world.request(), world.request()].map(|request| request.message.rid), [1, 2, 4]);
-    assert_eq!(world.0.counters().events_dropped_full, 1);
-    // An event is accepted at any size if the queue is empty, and polling frees its bytes.
-    world.receive(Via::Unicast, &cut(&plain(5), b"12345678901")[0]);
-    assert_eq!(world.request().message.rid, 5);
-    world.receive(Via::Unicast, &cut(&plain(6), b"1234567890")[0]);
-    assert_eq!(world.request().message.rid, 6);
 }
 
 #[test]
 fn transmits_at_the_limit_and_one_past_it() {
     let mut world = World::new(ServerConfig { transmits_max: 2, ..ServerConfig::default() });
     for rid in 1..=3 {
-        assert_eq!(world.0.counters().packets_dropped_full, 0);
+        assert_eq!(world.server.counters().packets_dropped_full, 0);
         world.receive(Via::Unicast, &large(rid).1[0]);
     }
     assert_eq!(world.acks(), [(CLIENT, write_ack(1)), (CLIENT, write_ack(2))]);
-    assert_eq!(world.0.counters().packets_dropped_full, 1);
+    assert_eq!(world.server.counters().packets_dropped_full, 1);
     // The third request was not acknowledged, so its copy is.
     world.receive(Via::Unicast, &large(3).1[0]);
     assert_eq!(world.acks(), [(CLIENT, write_ack(3))]);
@@ -367,13 +339,13 @@ fn incomplete_requests_expire() {
     let mut world = World::default();
     let (_, packets) = large(7);
     world.receive(Via::Unicast, &packets[0]);
-    let at = world.0.next_timeout().unwrap();
+    let at = world.server.next_timeout().unwrap();
     assert_eq!(at, NOW + ReassemblyLimits::default().age_max);
-    world.0.handle_timeout(at - Duration::from_nanos(1));
-    assert_eq!(world.0.counters().requests_dropped_incomplete, 0);
-    world.0.handle_timeout(at);
-    assert_eq!(world.0.counters().requests_dropped_incomplete, 1);
-    assert_eq!(world.0.next_timeout(), None);
+    world.server.handle_timeout(at - Duration::from_nanos(1));
+    assert_eq!(world.server.counters().requests_dropped_incomplete, 0);
+    world.server.handle_timeout(at);
+    assert_eq!(world.server.counters().requests_dropped_incomplete, 1);
+    assert_eq!(world.server.next_timeout(), None);
 }
 
 #[test]
@@ -433,8 +405,6 @@ proptest! {
         };
         let config = ServerConfig {
             reassembly,
-            events_max: 16,
-            events_bytes_max: 500,
             transmits_max: 8,
             acknowledged_max: 8,
             forwarders: [Address::new(CLIENT.ip(), 3)].into(),
@@ -445,20 +415,17 @@ proptest! {
         for (group, port, packet, wait) in packets {
             now += Duration::from_nanos(wait);
             let via = if group { Via::Group } else { Via::Unicast };
-            server.handle_datagram(now, via, Address::new(CLIENT.ip(), port), &packet);
+            let mut datagram = Datagram::parse(&packet);
+            let event = server.handle_datagram(now, via, Address::new(CLIENT.ip(), port), &mut datagram);
+            if let Some(ServerEvent::Handshake { from, rid, extensions }) = event {
+                server.acknowledge(from, rid, extensions);
+            }
             prop_assert!(server.reassembler.held_messages() <= 8);
             prop_assert!(server.reassembler.held_bytes() <= 4096);
-            prop_assert!(server.events.len() <= 16 && server.transmits.len() <= 8);
-            prop_assert!(server.events_bytes <= 500 + 200);
+            prop_assert!(server.transmits.len() <= 8);
             if wait.is_multiple_of(7) {
                 server.handle_timeout(now);
-                while let Some(event) = server.poll_event() {
-                    if let ServerEvent::Handshake { from, rid, extensions } = event {
-                        server.acknowledge(from, rid, &extensions);
-                    }
-                }
                 while server.poll_transmit().is_some() {}
-                prop_assert_eq!(server.events_bytes, 0);
             }
         }
         let received = server.counters().packets_received;
@@ -467,7 +434,11 @@ proptest! {
     }
 }
 
-struct World(Server);
+/// A server, and the events that it has returned.
+struct World {
+    server: Server,
+    events: VecDeque<ServerEvent<'static>>,
+}
 
 impl Default for World {
     fn default() -> Self {
@@ -477,7 +448,7 @@ impl Default for World {
 
 impl World {
     fn new(config: ServerConfig) -> Self {
-        Self(Server::new(config))
+        Self { server: Server::new(config), events: VecDeque::new() }
     }
 
     fn receive(&mut self, via: Via, packet: &[u8]) {
@@ -485,27 +456,33 @@ impl World {
     }
 
     fn receive_at(&mut self, now: Instant, via: Via, packet: &[u8]) {
-        self.0.handle_datagram(now, via, CLIENT, packet);
+        self.receive_from(now, via, CLIENT, packet);
     }
 
-    fn request(&mut self) -> IncomingRequest {
-        match self.0.poll_event() {
+    fn receive_from(&mut self, now: Instant, via: Via, from: Address, packet: &[u8]) {
+        // Events borrow their datagram, and the tests keep them.
+        let datagram = Box::leak(Box::new(Datagram::parse(packet.to_vec().leak())));
+        self.events.extend(self.server.handle_datagram(now, via, from, datagram));
+    }
+
+    fn request(&mut self) -> IncomingRequest<'static> {
+        match self.events.pop_front() {
             Some(ServerEvent::Request(request)) => request,
             other => panic!("expected a request, got: {other:?}"),
         }
     }
 
     fn acks(&mut self) -> Vec<(Address, Bytes)> {
-        std::iter::from_fn(|| self.0.poll_transmit()).collect()
+        std::iter::from_fn(|| self.server.poll_transmit()).collect()
     }
 
     fn rejected(&self, name: &str) -> u64 {
-        self.0.counters().iter().find_map(|(counter, count)| (counter == name).then_some(count)).unwrap()
+        self.server.counters().iter().find_map(|(counter, count)| (counter == name).then_some(count)).unwrap()
     }
 
     fn assert_quiet(&mut self) {
-        assert_eq!(self.0.poll_event(), None);
-        assert_eq!(self.0.poll_transmit(), None);
+        assert_eq!(self.events.pop_front(), None);
+        assert_eq!(self.server.poll_transmit(), None);
     }
 }
 

@@ -174,10 +174,11 @@ fn take_fetched(parts: &mut Parts, head: RequestHead, body: Bytes) {
         // prevents: a leader that is deaf to clients replies from its cache, and never hears the
         // client ask for the rest of that long reply.
         Some(_) if is_known && !parts.bodies.is_old_operation(now, &head, parts.raft().log()) => {
-            replication::take_request(parts, ClientRequest::at(now, head, body));
+            replication::take_request(parts, &mut ClientRequest::at(now, head, body));
         }
         Some(_) if !guard!("fetched-request-was-ordered", parts.bodies.was_ordered(now, &head)) => {
-            let queued = parts.intake.insert(ClientRequest::at(now, head, body), &mut parts.bodies, context!(parts));
+            let mut request = ClientRequest::at(now, head, body);
+            let queued = parts.intake.insert(&mut request, &mut parts.bodies, context!(parts));
             replication::enqueue(parts, queued, true);
         }
         _ => {}

@@ -12,12 +12,6 @@ use crate::node::parts::Parts;
 use crate::node::recovery::repair::Repair;
 use crate::snapshot::{Sealed, SnapshotStoreEvent};
 
-/// Drops all client requests, because the node is repairing its storage. Administrative requests
-/// are still passed on to the code that runs the node.
-pub(crate) fn take_requests(parts: &mut Parts) {
-    while parts.intake.poll(&parts.bodies, context!(parts)).is_some() {}
-}
-
 /// Handles the message of the member `from`.
 pub(crate) fn handle_message(parts: &mut Parts, repair: &mut Repair, from: MemberId, message: Message) {
     match message {

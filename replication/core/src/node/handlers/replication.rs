@@ -2,7 +2,7 @@
 //!
 //! | node | input | [`settle`] then |
 //! |---|---|---|
-//! | all | a request: [`take_requests`] | lets the leader [`order`] it, and send an Append |
+//! | all | a request: [`handle_incoming`] | lets the leader [`order`] it, and send an Append |
 //! | follower | the Append: [`handle_append`] | acknowledges it |
 //! | durable ones | the entry is on disk: [`handle_persisted`] | acknowledges or counts it |
 //! | leader | an acknowledgement: [`handle_ack`] | gives committed entries to the applier, as on all nodes |
@@ -22,61 +22,57 @@ use crate::message::{AggCommit, Append, AppendAck, AppendEntry};
 use crate::node::context::context;
 use crate::node::parts::Parts;
 use crate::node::requests::bodies::Queued;
-use crate::node::requests::intake::{ClientRequest, Incoming, Intake};
+use crate::node::requests::intake::{Admission, ClientRequest, Incoming, Intake};
 use crate::node::requests::reads::{self, ReadIndexNeed};
 use crate::node::roles::follower::Follower;
 use crate::node::roles::leader::Leader;
 
-/// Dispatches each fully received client message to its handler. Returns whether at least one was a
-/// request for the log, and none was a duplicate.
-pub(crate) fn take_requests(parts: &mut Parts) -> bool {
-    let (mut is_for_log, copies) = (false, parts.out.counters().requests_duplicate);
-    while let Some(incoming) = parts.intake.poll(&parts.bodies, context!(parts)) {
-        match incoming {
-            Incoming::Request(via, request) => {
-                is_for_log = true;
-                handle_request(parts, via, request);
+/// Dispatches a client's message to its handler. Returns whether it is a request for the log that
+/// this node did not know yet.
+pub(crate) fn handle_incoming(parts: &mut Parts, incoming: &mut Incoming) -> bool {
+    match incoming {
+        Incoming::Request(via, request) => return handle_request(parts, *via, request),
+        Incoming::DirectRead(request) => take_direct_read(parts, request),
+        Incoming::SessionUpdate { via, head, body } => {
+            parts.time.take_update(*via, *head, std::mem::take(body), context!(parts));
+            if parts.leader.is_some() {
+                parts.unsettle();
             }
-            Incoming::DirectRead(request) => take_direct_read(parts, request),
-            Incoming::SessionUpdate { via, head, body } => {
-                parts.time.take_update(via, head, body, context!(parts));
-                if parts.leader.is_some() {
-                    parts.unsettle();
-                }
-            }
-            Incoming::Handshake { from, rid, extensions } if parts.acknowledges_handshakes() => {
-                parts.intake.acknowledge(from, rid, &extensions);
-            }
-            Incoming::Handshake { .. } => parts.out.counters_mut().handshakes_unacknowledged += 1,
         }
+        Incoming::Handshake { from, rid, extensions } if parts.acknowledges_handshakes() => {
+            parts.intake.acknowledge(*from, *rid, extensions);
+        }
+        Incoming::Handshake { .. } => parts.out.counters_mut().handshakes_unacknowledged += 1,
     }
-    is_for_log && parts.out.counters().requests_duplicate == copies
+    false
 }
 
-/// Handles a request that needs a log entry. If it is a unicast retransmission that this follower
-/// has already applied, the follower answers it itself.
-fn handle_request(parts: &mut Parts, via: Via, request: ClientRequest) {
+/// Handles a request that needs a log entry, and returns whether it is new. If it is a unicast
+/// retransmission that this follower has already applied, the follower answers it itself.
+fn handle_request(parts: &mut Parts, via: Via, request: &mut ClientRequest) -> bool {
     if via == Via::Unicast
         && let Some(index) = Intake::applied_as_follower(&request.head, parts.raft(), parts.execution.applied())
     {
         parts.out.counters_mut().requests_duplicate += 1;
-        if parts.now < request.arrival.deadline && parts.intake.answer_again(&request, index, context!(parts)) {
+        if parts.now < request.arrival.deadline && parts.intake.answer_again(request, index, context!(parts)) {
             take_direct_read(parts, request);
         }
+        false
     } else {
-        take_request(parts, request);
+        take_request(parts, request)
     }
 }
 
 /// Adds a request to the unordered set (the requests without a log entry), unless it is a
-/// duplicate.
-pub(super) fn take_request(parts: &mut Parts, request: ClientRequest) {
-    let identity = request.head.identity;
-    let queued = parts.intake.take(request, parts.execution.applied(), &mut parts.bodies, context!(parts));
-    if parts.leader.is_none() && (queued.is_some() || parts.bodies.unordered().contains(&identity)) {
+/// duplicate. Returns whether it is new.
+pub(super) fn take_request(parts: &mut Parts, request: &mut ClientRequest) -> bool {
+    let Admission { is_new, queued } =
+        parts.intake.take(request, parts.execution.applied(), &mut parts.bodies, context!(parts));
+    if parts.leader.is_none() && (queued.is_some() || parts.bodies.unordered().contains(&request.head.identity)) {
         parts.election.note_request();
     }
     enqueue(parts, queued, false);
+    is_new
 }
 
 /// Handles a newly received request. The leader queues it for a log entry. A follower retries the
@@ -94,7 +90,7 @@ pub(super) fn enqueue(parts: &mut Parts, queued: Option<Queued>, is_by_forward_i
 
 /// Accepts a read that this node answers without a log entry. Computes the congestion signal for
 /// its reply from this node's backlog of requests to execute.
-fn take_direct_read(parts: &mut Parts, request: ClientRequest) {
+fn take_direct_read(parts: &mut Parts, request: &mut ClientRequest) {
     let has_passed = parts.leader.as_ref().is_some_and(|leader| leader.pending() > 0);
     let mark = parts.execution.backlog_mut().mark(parts.now, &request.head, request.arrival.queued, has_passed);
     parts.out.counters_mut().requests_marked += u64::from(mark != Mark::NONE);
@@ -141,7 +137,7 @@ fn do_rare_work(parts: &mut Parts) {
     while let Some((head, body)) =
         parts.leader.as_mut().and_then(|leader| leader.take_inherited(applied, &mut parts.out))
     {
-        take_request(parts, ClientRequest::at(parts.now, head, body));
+        take_request(parts, &mut ClientRequest::at(parts.now, head, body));
     }
     if parts.leader.is_some() {
         parts.follower.forget_reports();

@@ -1,43 +1,53 @@
 //! A node in mode `unreplicated`. It has no log, and executes requests in the order of their arrival.
 
 use super::timeouts;
-use crate::node::context::context;
 use crate::node::output::deadline::Deadline;
 use crate::node::parts::Parts;
-use crate::node::requests::intake::{ClientRequest, Incoming};
+use crate::node::requests::intake::{ClientRequest, Incoming, count_received};
 
-/// Processes the messages that have arrived from clients. Passes complete requests and session
-/// updates (such as keep-alives) on for execution, and acknowledges handshakes.
-pub(crate) fn take_requests(parts: &mut Parts) {
-    while let Some(incoming) = parts.intake.poll(&parts.bodies, context!(parts)) {
-        match incoming {
-            Incoming::Request(_, request) | Incoming::DirectRead(request) => execute(parts, request),
-            Incoming::SessionUpdate { head, body, .. } => {
-                parts.time.update_alone(parts.now, &head, &body, &mut parts.execution, &mut parts.out);
-            }
-            Incoming::Handshake { from, rid, extensions } => parts.intake.acknowledge(from, rid, &extensions),
+/// Handles a client's message. Passes requests and session updates (such as keep-alives) on for
+/// execution, and acknowledges handshakes.
+pub(crate) fn handle_incoming(parts: &mut Parts, incoming: &mut Incoming) {
+    match incoming {
+        Incoming::Request(_, request) | Incoming::DirectRead(request) => execute(parts, request),
+        Incoming::SessionUpdate { head, body, .. } => {
+            parts.time.update_alone(parts.now, head, body, &mut parts.execution, &mut parts.out);
         }
+        Incoming::Handshake { from, rid, extensions } => parts.intake.acknowledge(*from, *rid, extensions),
     }
 }
 
 /// Hands a client request over for execution. Does not do so if it duplicates a queued read, if it
 /// would probably miss its deadline, or if the execution queue is full.
-fn execute(parts: &mut Parts, request: ClientRequest) {
-    let Parts { now, intake, execution, time, out, .. } = parts;
-    let (head, deadline) = (&request.head, request.arrival.deadline);
-    if *now >= deadline {
+fn execute(parts: &mut Parts, request: &mut ClientRequest) {
+    let Parts { now, config, intake, bodies, execution, time, out, .. } = parts;
+    let body = request.take_body();
+    let ClientRequest { arrival, head, .. } = &*request;
+    if *now >= arrival.deadline {
         out.counters_mut().requests_refused_given_up += 1;
-        return intake.forwarders_mut().finished(head);
+        intake.forwarders_mut().finished(head);
+        return;
     }
-    if execution.has_read(head) {
-        return out.counters_mut().requests_duplicate += 1;
+
+    let mut entry = intake.entry_for(head, &body, config.me.node(), *now);
+    // The session detects copies of a write, so only a read is worth the hash.
+    if entry.read_only && head.session.is_some() {
+        entry.request.identity = bodies.identity_of(head, &body);
+        if execution.has_read(&entry.request) {
+            out.counters_mut().requests_duplicate += 1;
+            return;
+        }
     }
-    if execution.is_window_full() || !execution.is_in_time(*now, deadline) {
+    if execution.is_window_full() || !execution.is_in_time(*now, arrival.deadline) {
         out.counters_mut().requests_refused_full += 1;
-        return intake.refuse(head, out);
+        intake.refuse(head, out);
+        return;
     }
+
     time.set_time_alone(*now, execution, out);
-    intake.execute_alone(*now, request, execution, out);
+    count_received(head, out);
+    out.counters_mut().replies_assigned += u64::from(head.operations());
+    execution.dispatch_alone(*now, *arrival, entry, body, out);
 }
 
 /// Accepts a jump of the machine's clock, which an operator has confirmed.

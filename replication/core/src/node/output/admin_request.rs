@@ -2,8 +2,7 @@
 
 use bytes::Bytes;
 use r2p2::Address;
-use r2p2::message::Message;
-use r2p2::server::write_response;
+use r2p2::server::{IncomingRequest, write_response};
 use r2p2::wire::{ClientKey, Extensions};
 
 use crate::admin::{AdminMessage, AdminReply, Query, RefusalReason};
@@ -26,10 +25,10 @@ pub struct AdminRequest {
 }
 
 impl AdminRequest {
-    /// Creates the request from a message that has the header extension *admin*.
-    pub fn new(from: Address, message: Message) -> Self {
-        let Extensions { key, entry_index: nonce, .. } = message.extensions;
-        Self { from, rid: message.rid, key, nonce, body: message.body }
+    /// Converts a request that has the header extension *admin*.
+    pub fn new(request: IncomingRequest<'_>) -> Self {
+        let IncomingRequest { from, rid, extensions, body, .. } = request;
+        Self { from, rid, key: extensions.key, nonce: extensions.entry_index, body }
     }
 
     /// Decodes the command.

@@ -157,7 +157,7 @@ impl Reads {
     /// `capacity` reads: as many as the node can execute in [`WORK_MAX`].
     pub(crate) fn take(
         &mut self,
-        ClientRequest { arrival, head, body }: ClientRequest,
+        ClientRequest { arrival, head, body }: &mut ClientRequest,
         mark: Mark,
         applied: LogIndex,
         capacity: usize,
@@ -168,7 +168,7 @@ impl Reads {
         // causes one. So an idle node admits any read, and the last slot is reserved for it.
         let limits = &self.config.limits;
         let busy_limits = (capacity.min(limits.direct_reads_max.saturating_sub(1)), limits.window_bytes_max);
-        head.for_each_operation(body, |request, body| {
+        head.for_each_operation(std::mem::take(body), |request, body| {
             let (count_max, bytes_max) = if self.is_idle(applied) { (usize::MAX, usize::MAX) } else { busy_limits };
             if self.add(Read { request, body, at: arrival.began, mark }, count_max, bytes_max) {
                 out.counters_mut().direct_reads_received += 1;

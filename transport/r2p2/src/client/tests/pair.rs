@@ -1,7 +1,7 @@
 //! A client and a server, joined by a network in virtual time.
 
 use super::*;
-use crate::server::{self, IncomingRequest, ServerConfig, ServerEvent, Via};
+use crate::server::{self, ServerConfig, ServerEvent, Via};
 
 /// Faults of the network and the server in a [`Pair`], as probabilities per packet.
 #[derive(Clone, Copy, Debug)]
@@ -280,8 +280,10 @@ impl Server {
 
     fn handle(&mut self, now: Instant, packet: &[u8], refuse: bool, epoch: u64) -> Vec<Bytes> {
         self.endpoint.handle_timeout(now);
-        self.endpoint.handle_datagram(now, Via::Group, Address::v4(Ipv4Addr::LOCALHOST, 5000), packet);
-        let Some(ServerEvent::Request(IncomingRequest { message: request, .. })) = self.endpoint.poll_event() else {
+        let mut datagram = server::Datagram::parse(packet);
+        let event =
+            self.endpoint.handle_datagram(now, Via::Group, Address::v4(Ipv4Addr::LOCALHOST, 5000), &mut datagram);
+        let Some(ServerEvent::Request(request)) = event else {
             return self.endpoint.poll_transmit().map(|(_, ack)| ack).into_iter().collect();
         };
         // This server keeps no response for pulls, so its client has to retransmit the request.

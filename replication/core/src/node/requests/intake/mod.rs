@@ -8,8 +8,7 @@ mod quota;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use r2p2::message::Message;
-use r2p2::server::{IncomingRequest, Misdirected, Server, ServerConfig, ServerEvent, Via};
+use r2p2::server::{Datagram, IncomingRequest, Misdirected, Server, ServerConfig, ServerEvent, TooLongRequest, Via};
 use r2p2::wire::{
     ClientKey, Extensions, Items, Mark, MessageType, Packet, Policy, Pressure, Pull, ReplyStatus, Session,
     write_drop_for,
@@ -19,7 +18,6 @@ use r2p2::{Address, Instant};
 use self::forwarders::Forwarders;
 use self::quota::QuotaGate;
 use super::bodies::{Bodies, Known, Queued};
-use super::execution::Execution;
 use crate::admin::{AdminMessage, AdminReply, RefusalReason};
 use crate::applier::Work;
 use crate::config::{Mode, NodeConfig};
@@ -51,11 +49,6 @@ pub(crate) struct Intake {
     serves: ClusterId,
     forwarders: Forwarders,
     quota: QuotaGate,
-    /// Time at which the latest datagram arrived in its socket.
-    arrived: Instant,
-    /// Time from which the queueing delay of the last received client datagram is measured. That
-    /// delay helps decide whether its request gets a congestion mark, as in ECN.
-    queued: Instant,
     /// State for measuring the queueing delay in the socket for requests that clients send to all
     /// nodes. The field `own` does the same for the socket for requests to this node alone.
     shared: SocketQueue,
@@ -87,6 +80,8 @@ impl SocketQueue {
 }
 
 /// A client's request: one operation, or a bundle of several.
+///
+/// It is expensive to copy, so handlers borrow it, and the one that keeps the body takes it out.
 #[derive(Debug)]
 pub(crate) struct ClientRequest {
     pub(crate) arrival: Arrival,
@@ -100,6 +95,21 @@ impl ClientRequest {
     pub(crate) fn at(now: Instant, head: RequestHead, body: Bytes) -> Self {
         Self { arrival: Arrival::at(now), head, body }
     }
+
+    /// Moves the body out, and leaves an empty one.
+    pub(crate) fn take_body(&mut self) -> Bytes {
+        std::mem::take(&mut self.body)
+    }
+}
+
+/// The result of [`Intake::take`].
+#[derive(Debug)]
+pub(crate) struct Admission {
+    /// Whether the node did not know the request yet.
+    pub(crate) is_new: bool,
+    /// The request, if it was added to the unordered set. A duplicate is added if it is a read that
+    /// must be executed again.
+    pub(crate) queued: Option<Queued>,
 }
 
 /// A client's message that this node has received and validated.
@@ -133,8 +143,6 @@ impl Intake {
             serves: ClusterId::UNKNOWN,
             forwarders: Forwarders::new(now, config),
             quota: QuotaGate::default(),
-            arrived: now,
-            queued: now,
             shared: SocketQueue { read: now, queued: now },
             own: SocketQueue { read: now, queued: now },
         }
@@ -162,11 +170,24 @@ impl Intake {
         }
     }
 
-    /// Handles a datagram from a client. `arrived` is the time at which it reached the socket. If
-    /// the datagram completes a request, [`Self::poll`] returns that request.
-    pub(crate) fn handle_packet(&mut self, now: Instant, arrived: Instant, via: Via, from: Address, packet: &[u8]) {
-        self.arrived = arrived;
-        self.queued = if via == Via::Group {
+    /// Handles a datagram from a client, and returns the message that it completes. `arrived` is the
+    /// time at which the datagram reached the socket.
+    ///
+    /// Requests that fail a check are counted and skipped. Two kinds of requests are passed on
+    /// instead of returned. Requests of operators go to the driver, the code that does the node's
+    /// I/O. Requests for more packets of a long reply go to the applier, which executes entries and
+    /// sends replies.
+    pub(crate) fn handle_packet(
+        &mut self,
+        arrived: Instant,
+        via: Via,
+        from: Address,
+        packet: &[u8],
+        bodies: &Bodies,
+        cx: &mut Context<'_>,
+    ) -> Option<Incoming> {
+        let now = cx.now;
+        let queued = if via == Via::Group {
             self.forwarders.received_shared(from);
             self.shared.read(now, arrived)
         } else {
@@ -174,7 +195,22 @@ impl Intake {
             // suggest that this queue has drained.
             self.own.read(now, arrived).min(if self.shared.read == now { self.shared.queued } else { now })
         };
-        self.server.handle_datagram(arrived, via, from, packet);
+
+        let mut datagram = Datagram::parse(packet);
+        match self.server.handle_datagram(arrived, via, from, &mut datagram)? {
+            ServerEvent::Request(request) => self.screen(request, arrived, queued, bodies, cx),
+            ServerEvent::Handshake { from, rid, extensions } => {
+                Some(Incoming::Handshake { from, rid, extensions: *extensions })
+            }
+            ServerEvent::TooLong(request) => {
+                self.handle_too_long(&request, cx);
+                None
+            }
+            ServerEvent::Feedback { .. } => {
+                cx.counters().peer_messages_ignored_unexpected += 1;
+                None
+            }
+        }
     }
 
     /// Whether `packet` belongs to a multi-packet request that asks for a log entry.
@@ -190,74 +226,66 @@ impl Intake {
         self.server.handle_timeout(now);
     }
 
-    /// Returns the next message received from a client. Requests that fail a check are counted and
-    /// skipped. Two kinds of requests are passed on instead of returned. Requests of operators go
-    /// to the driver, the code that does the node's I/O. Requests for more packets of a long reply
-    /// go to the applier, which executes entries and sends replies.
-    #[inline]
-    pub(crate) fn poll(&mut self, bodies: &Bodies, cx: &mut Context<'_>) -> Option<Incoming> {
-        loop {
-            match self.server.poll_event()? {
-                ServerEvent::Request(request) => {
-                    if let Some(incoming) = self.screen(request, bodies, cx) {
-                        return Some(incoming);
-                    }
-                }
-                ServerEvent::Handshake { from, rid, extensions } => {
-                    return Some(Incoming::Handshake { from, rid, extensions });
-                }
-                ServerEvent::Feedback { .. } => cx.counters().peer_messages_ignored_unexpected += 1,
-            }
-        }
-    }
-
     /// Validates a client's request, and determines its kind, such as a read or a session update.
     /// Returns `None` if the request is refused, or needs no further handling by the caller.
+    ///
+    /// `arrived` is the time at which its last packet reached the socket. The queueing delay, which
+    /// helps decide whether the request gets a congestion mark, is measured from `queued`.
     #[inline]
-    fn screen(&mut self, request: IncomingRequest, bodies: &Bodies, cx: &mut Context<'_>) -> Option<Incoming> {
-        let IncomingRequest { from, via, began, message } = request;
-        if message.extensions.admin {
-            cx.out.push(Output::Admin(AdminRequest::new(from, message)));
+    fn screen(
+        &mut self,
+        request: IncomingRequest<'_>,
+        arrived: Instant,
+        queued: Instant,
+        bodies: &Bodies,
+        cx: &mut Context<'_>,
+    ) -> Option<Incoming> {
+        let IncomingRequest { from, via, began, rid, extensions, .. } = request;
+        if extensions.admin {
+            cx.out.push(Output::Admin(AdminRequest::new(request)));
             return None;
         }
-        let session = message.extensions.session;
-        let key = message.extensions.key.map_or(0, |key| key.number);
+        let session = extensions.session;
+        let key = extensions.key.map_or(0, |key| key.number);
         if cx.raft.settings().revokes(key) {
             guard!("request-with-revoked-key");
             cx.counters().requests_refused_revoked += 1;
             // A gateway knows no revocations, and has given the request a credit.
-            self.forwarders.finished(&RequestHead { client: from, rid: message.rid, ..RequestHead::NONE });
+            self.forwarders.finished(&RequestHead { client: from, rid, ..RequestHead::NONE });
             return None;
         }
         if session.is_none() && key != 0 && !self.config.sessionless_clients {
             cx.counters().requests_forbidden += 1;
             return None;
         }
-        let mut head = RequestHead::new(from, message.rid, &message.extensions);
-        if let (Some(_), Some(index)) = (session, message.extensions.entry_index) {
-            Pull::parse(&message.body)
+        let mut head = RequestHead::new(from, rid, extensions);
+        if let (Some(_), Some(index)) = (session, extensions.entry_index) {
+            Pull::parse(&request.body)
                 .into_iter()
                 .for_each(|pull| cx.out.apply(Work::Pull { request: head, index, pull }));
             return None;
         }
-        head.body_len = message.body.len() as u32;
-        if message.extensions.bundle.is_some() && !is_valid_bundle(&head, &message) {
+        head.body_len = request.body.len() as u32;
+        if extensions.bundle.is_some() && !is_valid_bundle(&head, &request) {
             cx.counters().requests_refused_invalid_bundle += 1;
             self.forwarders.finished(&head);
             return None;
         }
-        let timing = message.extensions.timing;
+        let timing = extensions.timing;
         let pressure = timing.map(|timing| Pressure::from(timing.mark)).unwrap_or_default();
         cx.counters().requests_over_full_link += u64::from(pressure.in_network);
         cx.counters().requests_held_by_client += u64::from(pressure.in_client);
-        let deadline = timing.map_or(Instant::FAR_FUTURE, |timing| self.arrived + timing.left());
-        let arrival = Arrival { began, queued: self.queued, deadline, is_link_full: pressure.in_network };
-        if !head.updates_session() && self.is_direct_read(&head, &message) {
-            return Some(Incoming::DirectRead(ClientRequest { arrival, head, body: message.body }));
+        let deadline = timing.map_or(Instant::FAR_FUTURE, |timing| arrived + timing.left());
+        let arrival = Arrival { began, queued, deadline, is_link_full: pressure.in_network };
+        if !head.updates_session() && self.is_direct_read(&head, &request) {
+            return Some(Incoming::DirectRead(ClientRequest { arrival, head, body: request.body }));
         }
-        head.identity = bodies.identity_of(&head, &message.body);
+        // Without a log, only reads need an identity, and they get it once they are classified.
+        if self.config.mode != Mode::Unreplicated {
+            head.identity = bodies.identity_of(&head, &request.body);
+        }
         if head.updates_session() {
-            return Some(Incoming::SessionUpdate { via, head, body: message.body });
+            return Some(Incoming::SessionUpdate { via, head, body: request.body });
         }
         // No group assigns such numbers, and sums with them could overflow. A nonce, which opens a
         // session, may be any number.
@@ -269,18 +297,18 @@ impl Intake {
             cx.counters().requests_ignored_not_leader += 1;
             return None;
         }
-        Some(Incoming::Request(via, ClientRequest { arrival, head, body: message.body }))
+        Some(Incoming::Request(via, ClientRequest { arrival, head, body: request.body }))
     }
 
     /// Whether a request is a read that this node answers alone, without a log entry. The client
     /// must have a session and ask for that, and the service must classify the request as a read.
     /// Always false for a forwarded request, and in mode `unreplicated`.
-    fn is_direct_read(&self, head: &RequestHead, message: &Message) -> bool {
-        message.policy == Policy::Fixed
+    fn is_direct_read(&self, head: &RequestHead, request: &IncomingRequest<'_>) -> bool {
+        request.policy == Policy::Fixed
             && self.config.mode != Mode::Unreplicated
-            && message.extensions.session.is_some_and(|session| session.client != 0)
-            && message.extensions.forwarded.is_none()
-            && (!guard!("write-sent-as-direct-read", !self.is_read(head, &message.body)) || mutated!(PolicyBelieved))
+            && request.extensions.session.is_some_and(|session| session.client != 0)
+            && request.extensions.forwarded.is_none()
+            && (!guard!("write-sent-as-direct-read", !self.is_read(head, &request.body)) || mutated!(PolicyBelieved))
     }
 
     /// Whether the service classifies the request as a read. A request with several operations is a
@@ -350,25 +378,25 @@ impl Intake {
         Entry { kind, read_only, mark: Mark::NONE, replier, request, time }
     }
 
-    /// Refuses the client requests that were too long, and sends the packets that the RPC layer
-    /// (the R2P2 server) has queued. Returns a request that was ignored because its cluster id is
-    /// wrong or missing.
-    pub(crate) fn flush(&mut self, cx: &mut Context<'_>) -> Option<Misdirected> {
-        while let Some(request) = self.server.poll_too_long() {
-            cx.counters().requests_refused_too_long += 1;
-            // Of all nodes that have received the request only the leader answers. But it may be
-            // deaf to clients, so the receiver of a copy for a single node answers too.
-            let is_for_me = request.via == Via::Unicast && request.head.extensions.session.is_some();
-            // The operations of a bundle may each fit. Their client sends them alone after some timeouts.
-            if request.head.extensions.bundle.is_none()
-                && (cx.raft.is_leader() || self.config.mode == Mode::Unreplicated || is_for_me)
-            {
-                let head = RequestHead::new(request.from, request.head.rid, &request.head.extensions);
-                self.refuse_too_long(&head, cx);
-            }
+    #[cold]
+    fn handle_too_long(&mut self, request: &TooLongRequest<'_>, cx: &mut Context<'_>) {
+        cx.counters().requests_refused_too_long += 1;
+        // Of all nodes that have received the request only the leader answers. But it may be deaf to
+        // clients, so the receiver of a copy for a single node answers too.
+        let is_for_me = request.via == Via::Unicast && request.extensions.session.is_some();
+        // The operations of a bundle may each fit. Their client sends them alone after some timeouts.
+        if request.extensions.bundle.is_none()
+            && (cx.raft.is_leader() || self.config.mode == Mode::Unreplicated || is_for_me)
+        {
+            self.refuse_too_long(&RequestHead::new(request.from, request.rid, request.extensions), cx);
         }
+    }
+
+    /// Sends the packets that the R2P2 server has queued. Returns a request that was ignored because
+    /// its cluster id is wrong or missing.
+    pub(crate) fn flush(&mut self, out: &mut Outbox) -> Option<Misdirected> {
         while let Some((to, packet)) = self.server.poll_transmit() {
-            cx.out.send_to_client(to, packet);
+            out.send_to_client(to, packet);
         }
         self.server.take_misdirected()
     }
@@ -437,45 +465,48 @@ impl Intake {
     #[inline]
     pub(crate) fn take(
         &mut self,
-        request: ClientRequest,
+        request: &mut ClientRequest,
         applied: LogIndex,
         bodies: &mut Bodies,
         cx: &mut Context<'_>,
-    ) -> Option<Queued> {
-        let ClientRequest { arrival, head, .. } = &request;
-        let must_order = match bodies.recognise(head, cx) {
+    ) -> Admission {
+        let ClientRequest { arrival, head, .. } = &*request;
+        let known = bodies.recognise(head, cx);
+        let must_order = match known {
             Known::No => true,
             Known::Copy => false,
             Known::Logged(index) => {
                 let is_awaited = cx.raft.is_leader()
                     && cx.now < arrival.deadline
                     && !guard!("leader-answers-unapplied-copy", index > applied);
-                is_awaited && self.answer_again(&request, index, cx)
+                is_awaited && self.answer_again(request, index, cx)
             }
         };
         if !must_order {
-            return None;
+            return Admission { is_new: false, queued: None };
         }
+
         if head.opens_session() {
             bodies.note_opening(*head);
         }
         count_received(head, cx.out);
-        self.insert(request, bodies, cx)
+        Admission { is_new: known == Known::No, queued: self.insert(request, bodies, cx) }
     }
 
     /// Adds a request to the unordered set (the requests without a log entry). If the set is full,
     /// returns `None`, and a leader also sends the client a refusal.
     pub(crate) fn insert(
         &mut self,
-        ClientRequest { arrival, ref head, body }: ClientRequest,
+        request: &mut ClientRequest,
         bodies: &mut Bodies,
         cx: &mut Context<'_>,
     ) -> Option<Queued> {
-        let queued = bodies.insert(cx.now, arrival, head, body);
+        let body = request.take_body();
+        let queued = bodies.insert(cx.now, request.arrival, &request.head, body);
         if queued.is_none() {
             cx.counters().requests_refused_full += 1;
             if cx.raft.is_leader() {
-                self.refuse(head, cx.out);
+                self.refuse(&request.head, cx.out);
             }
         }
         queued
@@ -530,20 +561,6 @@ impl Intake {
         }
     }
 
-    /// Executes a request in mode `unreplicated`, which has no log: requests are executed in the
-    /// order in which they arrive.
-    pub(crate) fn execute_alone(
-        &self,
-        now: Instant,
-        ClientRequest { arrival, ref head, body }: ClientRequest,
-        execution: &mut Execution,
-        out: &mut Outbox,
-    ) {
-        count_received(head, out);
-        out.counters_mut().replies_assigned += u64::from(head.operations());
-        execution.dispatch_alone(now, arrival, self.entry_for(head, &body, self.config.me.node(), now), body, out);
-    }
-
     /// Refuses a client's request with a DROP message, which means "not accepted now".
     ///
     /// In a replicated group, no DROP is sent to a client without a session, so that client times
@@ -596,17 +613,18 @@ impl Intake {
 
 /// Whether a request that claims to be a bundle of operations is a valid one (§3.8). Bundles must
 /// not come through a gateway or router, whose flow control counts each request as one operation.
-fn is_valid_bundle(head: &RequestHead, message: &Message) -> bool {
+fn is_valid_bundle(head: &RequestHead, request: &IncomingRequest<'_>) -> bool {
     let is_operation = |session: Session| session.client != 0 && (1..NUMBER_MAX / 2).contains(&session.seq);
     // A window of seqs keeps this distance lower.
     let is_near = |session: Session| session.seq.wrapping_sub(session.first_unacked) <= BUNDLE_DISTANCE_MAX;
     head.session.is_some_and(|session| is_operation(session) && is_near(session))
-        && message.extensions.forwarded.is_none()
-        && message.body.len() <= usize::from(u16::MAX)
-        && head.items(&message.body).is_some()
+        && request.extensions.forwarded.is_none()
+        && request.body.len() <= usize::from(u16::MAX)
+        && head.items(&request.body).is_some()
 }
 
-fn count_received(head: &RequestHead, out: &mut Outbox) {
+/// Counts a request that the node has accepted.
+pub(crate) fn count_received(head: &RequestHead, out: &mut Outbox) {
     let counters = out.counters_mut();
     counters.requests_received += u64::from(head.operations());
     counters.bundles_received += u64::from(head.operations() > 1);
@@ -643,8 +661,7 @@ mod tests {
         let (session, key) =
             (Some(Session { client: 7, seq, first_unacked: 1 }), rights.map(|rights| ClientKey { number: 5, rights }));
         let packet = packet(MessageType::Request, policy, Extensions { session, key, ..Extensions::default() }, body);
-        parts.intake.handle_packet(START, START, Via::Unicast, CLIENT, &packet);
-        parts.intake.poll(&parts.bodies, context!(parts, START))
+        parts.intake.handle_packet(START, Via::Unicast, CLIENT, &packet, &parts.bodies, context!(parts, START))
     }
 
     #[test]
@@ -685,8 +702,7 @@ mod tests {
             let session = Some(Session { client: 7, seq: 1, first_unacked: 1 });
             let extensions = Extensions { session, bundle: Some(count), ..Extensions::default() };
             let packet = packet(MessageType::Request, Policy::Fixed, extensions, items.as_bytes());
-            parts.intake.handle_packet(START, START, Via::Unicast, CLIENT, &packet);
-            parts.intake.poll(&parts.bodies, context!(parts, START))
+            parts.intake.handle_packet(START, Via::Unicast, CLIENT, &packet, &parts.bodies, context!(parts, START))
         };
         assert!(matches!(send(b"read", 2), Some(Incoming::DirectRead { .. })));
         assert!(matches!(send(b"write", 2), Some(Incoming::Request { .. })));
@@ -708,8 +724,16 @@ mod tests {
             let session = Some(Session { client: 7, seq: 1, first_unacked: 1 });
             let extensions = Extensions { session, forwarded, bundle: Some(2), ..Extensions::default() };
             let body = Bytes::copy_from_slice(items.as_bytes());
-            let message = Message { kind: MessageType::Request, policy: Policy::Replicated, rid: 0, extensions, body };
-            is_valid_bundle(&RequestHead::new(CLIENT, 0, &extensions), &message)
+            let request = IncomingRequest {
+                from: CLIENT,
+                via: Via::Group,
+                began: START,
+                policy: Policy::Replicated,
+                rid: 0,
+                extensions: &extensions,
+                body,
+            };
+            is_valid_bundle(&RequestHead::new(CLIENT, 0, &extensions), &request)
         };
         assert_eq!([None, Some(r2p2::wire::Forwarded { client: CLIENT, hop: 1 })].map(is_valid), [true, false]);
     }
@@ -726,7 +750,7 @@ mod tests {
             let (head, raft) = (RequestHead { session, ..head }, parts.replica.raft());
             assert_eq!(
                 parts.intake.insert(
-                    ClientRequest::at(START, head, body.clone()),
+                    &mut ClientRequest::at(START, head, body.clone()),
                     &mut parts.bodies,
                     &mut Context::new(START, raft, &mut parts.out)
                 ),
@@ -741,16 +765,28 @@ mod tests {
         let (mut parts, _) = Parts::leading(|_| {});
         parts.log_request(1, 2);
         for (applied, deadline, replies) in [(1, at(1), 0), (2, at(1), 1), (2, START, 0)] {
-            let copy = ClientRequest {
+            let mut copy = ClientRequest {
                 arrival: Arrival { deadline, ..Arrival::at(START) },
                 head: request(1).0,
                 body: request(1).1,
             };
-            assert_eq!(parts.intake.take(copy, applied, &mut parts.bodies, context!(parts, START)), None);
+            let admission = parts.intake.take(&mut copy, applied, &mut parts.bodies, context!(parts, START));
+            assert_eq!((admission.is_new, admission.queued), (false, None));
             assert_eq!(
                 parts.work().iter().filter(|work| matches!(work, Work::RetransmitReply { .. })).count(),
                 replies
             );
+        }
+    }
+
+    #[test]
+    fn only_the_first_copy_of_a_request_is_new() {
+        let mut parts = Parts::following(|_| {});
+        for is_first in [true, false] {
+            let (head, body) = request(1);
+            let mut copy = ClientRequest::at(START, head, body);
+            let admission = parts.intake.take(&mut copy, 0, &mut parts.bodies, context!(parts, START));
+            assert_eq!((admission.is_new, admission.queued.is_some()), (is_first, is_first));
         }
     }
 
