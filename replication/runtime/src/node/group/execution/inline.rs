@@ -11,7 +11,7 @@ use r2p2::wire::Mark;
 use r2p2_udp::{Clock, TransmitBatch};
 
 use super::workers::Workers;
-use super::{Backlog, Execution, Job, OnPanic, Progress, Report, Setup, execute};
+use super::{Backlog, Execution, Job, OnPanic, Progress, Report, Setup, execute_first, save_snapshot, split_first};
 use crate::metrics::telemetry::Recorder;
 use crate::node::RunError;
 use crate::node::group::snapshot_store::SnapshotStoreHandle;
@@ -113,37 +113,48 @@ impl Execution for Inline {
         while now < end
             && let Slot::Ready(applier) = &mut self.applier
         {
-            let route = applier.route(self.backlog.iter());
-            if route == Route::Wait {
-                self.is_waiting = applier.is_idle() || !self.workers.advance(applier, replies, &mut self.recorder)?;
-                if self.is_waiting {
-                    break;
+            let jobs = self.backlog.jobs_mut();
+            match applier.route(jobs.iter().map(|(work, _)| work)) {
+                Route::Now => {}
+                Route::Schedule(plan) => {
+                    self.workers.schedule_first(applier, jobs, plan);
+                    continue;
                 }
-                now = self.clock.now();
-                continue;
+                Route::Split => {
+                    split_first(jobs);
+                    continue;
+                }
+                Route::Wait => {
+                    self.is_waiting =
+                        applier.is_idle() || !self.workers.advance(applier, replies, &mut self.recorder)?;
+                    if self.is_waiting {
+                        break;
+                    }
+                    now = self.clock.now();
+                    continue;
+                }
             }
-            if route == Route::Split {
-                self.backlog.split_first();
-                continue;
-            }
-            let job = self.backlog.pop().expect("only work has another route");
-            let Some((work, stage_times)) = self.workers.accept(applier, route, job) else { continue };
-            let mut stage_times = stage_times.filter(|_| applier.halted().is_none());
+
+            let (work, _) = &jobs[0];
             end = end_min.max(begun + work.slice());
+            let mut stage_times = None;
             match work {
-                Work::Snapshot(_) if applier.halted().is_some() => self.snapshot_store.skip_save(),
-                Work::Snapshot(wanted) => self.snapshot_store.save(wanted, applier.freeze()),
-                Work::Install(info) => {
+                Work::Snapshot(wanted) => {
+                    save_snapshot(applier, wanted, &self.snapshot_store);
+                    jobs.pop_front();
+                }
+                &Work::Install(info) => {
+                    jobs.pop_front();
                     self.progress = Some(Progress { halt: None, ..Progress::of(applier, now) });
                     let placeholder = Slot::Restoring(crossbeam_channel::never());
                     if let Slot::Ready(applier) = std::mem::replace(&mut self.applier, placeholder) {
                         self.applier = Slot::Restoring(self.snapshot_store.install(info, *applier));
                     }
                 }
-                work => {
-                    applier.look_ahead(std::iter::once(&work).chain(self.backlog.iter()));
-                    match execute(applier, work, (self.clock, begun), replies) {
-                        Ok(rest) => rest.into_iter().for_each(|rest| self.backlog.resume((rest, stage_times.take()))),
+                _ => {
+                    applier.look_ahead(jobs.iter().map(|(work, _)| work));
+                    match execute_first(applier, jobs, (self.clock, begun), replies) {
+                        Ok(times) => stage_times = times,
                         Err(panic) => self.on_panic.handle(panic)?,
                     }
                 }

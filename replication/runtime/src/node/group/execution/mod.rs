@@ -10,6 +10,7 @@ use std::collections::VecDeque;
 use hovercraft_core::applier::{Applier, ApplyPanic, ApplyReport, Committed, Effect, Halt, StateDigest, Work};
 use hovercraft_core::id::{LogIndex, NodeId};
 use hovercraft_core::node::Histogram;
+use hovercraft_core::snapshot::SnapshotWanted;
 use hovercraft_platform::machine::coarse_ticks;
 use r2p2::Instant;
 use r2p2::wire::Mark;
@@ -42,17 +43,29 @@ fn split_first(jobs: &mut VecDeque<Job>) {
     }
 }
 
-/// Executes `work`, which must not need the snapshot store. An entry with several operations is
-/// interrupted when the time [slice](Work::slice) that started at `begun` is over. Returns the
-/// unexecuted rest in that case, and otherwise `None`.
-fn execute(
+/// Executes the first job, which must not need the snapshot store, and removes it from `jobs`. A log
+/// entry is executed in place, because moving it would copy about 200 bytes each time.
+///
+/// An entry with several operations is interrupted when the time [slice](Work::slice) that started
+/// at `begun` is over. Its remaining operations then stay at the front of `jobs`.
+///
+/// Returns the stage times to record. `None` if the job is not measured or was interrupted, or if
+/// the applier has halted and ignores it.
+fn execute_first(
     applier: &mut Applier,
-    work: Work,
+    jobs: &mut VecDeque<Job>,
     (clock, begun): (Clock, Instant),
     replies: &mut TransmitBatch,
-) -> Result<Option<Work>, ApplyPanic> {
+) -> Result<Option<StageTimes>, ApplyPanic> {
     let send = &mut |to, packet| replies.push(REQUESTS, to, packet);
-    let Work::Apply(mut committed) = work else { return applier.handle(work, send).map(|_| None) };
+    let (work, stage_times) = &mut jobs[0];
+    let stage_times = stage_times.filter(|_| applier.halted().is_none());
+    let Work::Apply(committed) = work else {
+        let (work, _) = jobs.pop_front().expect("the queue has a first job");
+        applier.handle(work, send)?;
+        return Ok(stage_times);
+    };
+
     let mut tick = if committed.count() > 1 { coarse_ticks() } else { 0 };
     let mut goes_on = |_: &mut Applier, operation: &Committed, effect| {
         // The precise clock would cost a short write a tenth of its time. Slow reads must be answered in
@@ -61,7 +74,27 @@ fn execute(
         let looks = !operation.part.is_last && (effect == Effect::Queried || has_ticked());
         !looks || clock.now() < begun + operation.slice()
     };
-    Ok((!applier.apply(&mut committed, send, &mut goes_on)?).then_some(Work::Apply(committed)))
+    match applier.apply(committed, send, &mut goes_on) {
+        Ok(false) => Ok(None),
+        Ok(true) => {
+            jobs.pop_front();
+            Ok(stage_times)
+        }
+        Err(panic) => {
+            jobs.pop_front();
+            Err(panic)
+        }
+    }
+}
+
+/// Hands a copy of the state to the snapshot store. A halted applier has no valid state, so the
+/// snapshot is skipped.
+fn save_snapshot(applier: &Applier, wanted: &SnapshotWanted, snapshot_store: &SnapshotStoreHandle) {
+    if applier.halted().is_some() {
+        snapshot_store.skip_save();
+    } else {
+        snapshot_store.save(wanted.clone(), applier.freeze());
+    }
 }
 
 /// The applier, which executes committed entries, and everything that its thread needs to run it.
@@ -235,20 +268,9 @@ impl Backlog {
         self.work.pop_front()
     }
 
-    /// Puts a partly executed `job` back at the front of the queue. The job is a request with
-    /// several operations, some of which remain to be executed.
-    pub(super) fn resume(&mut self, job: Job) {
-        self.work.push_front(job);
-    }
-
-    /// Replaces the first job, which must be a bundle (a log entry with several operations), by one
-    /// job for each operation.
-    pub(super) fn split_first(&mut self) {
-        split_first(&mut self.work);
-    }
-
-    pub(super) fn iter(&self) -> impl Iterator<Item = &Work> {
-        self.work.iter().map(|(work, _)| work)
+    /// Returns the queued jobs, oldest first, so that they can be executed in place.
+    pub(super) fn jobs_mut(&mut self) -> &mut VecDeque<Job> {
+        &mut self.work
     }
 
     /// Returns work to the front of the queue, in its original order.

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::thread::{self, JoinHandle};
 
-use hovercraft_core::applier::{Applier, Job, Route, Step, Ticket, Work, poll_time};
+use hovercraft_core::applier::{Applier, Job, Plan, Step, Ticket, poll_time};
 use hovercraft_core::id::NodeId;
 use hovercraft_platform::thread::{Priority, set_priority};
 use r2p2_udp::{Clock, TransmitBatch};
@@ -92,19 +92,11 @@ impl Workers {
         }
     }
 
-    /// Hands `work` to the applier's scheduler if `route` is `Route::Schedule`, and returns `None`.
-    /// Otherwise returns the work, which the caller must execute.
-    #[inline]
-    pub(super) fn accept(
-        &mut self,
-        applier: &mut Applier,
-        route: Route,
-        (work, stage_times): (Work, Option<StageTimes>),
-    ) -> Option<(Work, Option<StageTimes>)> {
-        let Route::Schedule(plan) = route else { return Some((work, stage_times)) };
+    /// Moves the first of `jobs` to the applier's scheduler, with the `plan` from its route.
+    pub(super) fn schedule_first(&mut self, applier: &mut Applier, jobs: &mut VecDeque<super::Job>, plan: Plan) {
+        let (work, stage_times) = jobs.pop_front().expect("only work is scheduled");
         let ticket = applier.schedule(work, plan);
         self.stage_times.extend(stage_times.map(|stage_times| (ticket, stage_times)));
-        None
     }
 
     /// Lets the applier take one step with its scheduled requests, or collects the jobs that worker

@@ -15,7 +15,7 @@ use r2p2_udp::{Clock, TransmitBatch, Waker};
 use crate::metrics::telemetry::Recorder;
 use crate::node::error::RunError;
 use crate::node::group::execution::workers::{Workers, polling};
-use crate::node::group::execution::{Job, OnPanic, Progress, Report, Setup, execute, split_first};
+use crate::node::group::execution::{Job, OnPanic, Progress, Report, Setup, execute_first, save_snapshot, split_first};
 use crate::node::group::snapshot_store::SnapshotStoreHandle;
 use crate::node::handoff::{Returner, WakeFlag};
 use crate::node::local::LocalReplica;
@@ -191,19 +191,20 @@ impl ApplyThread {
             }
             let works = batch.iter().map(|(work, _)| work);
             self.applier.look_ahead(works.clone());
-            let route = self.applier.route(works);
-            if route == Route::Wait {
-                if !self.advance_workers()? {
-                    self.flush()?;
-                    _ = self.wait(&crossbeam_channel::never());
+            match self.applier.route(works) {
+                Route::Now => {
+                    if !self.execute(batch)? {
+                        return Ok(false);
+                    }
                 }
-            } else if route == Route::Split {
-                split_first(batch);
-            } else if let Some(job) =
-                batch.pop_front().and_then(|job| self.workers.accept(&mut self.applier, route, job))
-                && !self.execute(job, batch)?
-            {
-                return Ok(false);
+                Route::Schedule(plan) => self.workers.schedule_first(&mut self.applier, batch, plan),
+                Route::Split => split_first(batch),
+                Route::Wait => {
+                    if !self.advance_workers()? {
+                        self.flush()?;
+                        _ = self.wait(&crossbeam_channel::never());
+                    }
+                }
             }
         }
         while self.advance_workers()? {}
@@ -240,21 +241,25 @@ impl ApplyThread {
         Ok(true)
     }
 
-    /// Executes one job. If the job has several operations and is interrupted, the remaining
-    /// operations go back to the front of `upcoming`. Returns `false` if the thread must end
-    /// because the node is stopping.
-    fn execute(&mut self, (work, stage_times): Job, upcoming: &mut VecDeque<Job>) -> Result<bool, RunError> {
-        let (mut stage_times, slice) =
-            (stage_times.filter(|_| self.applier.halted().is_none()), self.applier.slice(&work));
+    /// Executes the first of `jobs`. If it has several operations and is interrupted, the remaining
+    /// ones stay at the front. Returns `false` if the thread must end because the node is stopping.
+    fn execute(&mut self, jobs: &mut VecDeque<Job>) -> Result<bool, RunError> {
+        let (work, _) = &jobs[0];
+        let slice = self.applier.slice(work);
         if !self.is_unflushed && slice > SLICE {
             // The thread may have slept since its last flush, which must not split the first reply.
             self.last_flush = self.clock.now();
         }
         self.is_unflushed = true;
+
+        let mut stage_times = None;
         match work {
-            Work::Snapshot(_) if self.applier.halted().is_some() => self.snapshot_store.skip_save(),
-            Work::Snapshot(wanted) => self.snapshot_store.save(wanted, self.applier.freeze()),
-            Work::Install(info) => {
+            Work::Snapshot(wanted) => {
+                save_snapshot(&self.applier, wanted, &self.snapshot_store);
+                jobs.pop_front();
+            }
+            &Work::Install(info) => {
+                jobs.pop_front();
                 // The channel stays empty if the snapshot store has failed, which it reports
                 // itself, or if the node stops.
                 let Ok(opened) = self.snapshot_store.open(info).recv() else { return Ok(false) };
@@ -262,11 +267,12 @@ impl ApplyThread {
                     return Ok(false);
                 }
             }
-            work => match execute(&mut self.applier, work, (self.clock, self.last_flush), &mut self.batch) {
-                Ok(rest) => rest.into_iter().for_each(|rest| upcoming.push_front((rest, stage_times.take()))),
+            _ => match execute_first(&mut self.applier, jobs, (self.clock, self.last_flush), &mut self.batch) {
+                Ok(times) => stage_times = times,
                 Err(panic) => self.on_panic.handle(panic)?,
             },
         }
+
         let now = self.clock.now();
         self.recorder.executed(now, stage_times);
         let is_lazy = self.applier.has_pipeline() && self.batch.is_empty() && !self.applier.has_waiting_replies();

@@ -1,3 +1,4 @@
+use std::collections::VecDeque;
 use std::net::Ipv4Addr;
 use std::sync::{Condvar, Mutex};
 use std::time::Duration;
@@ -14,8 +15,8 @@ use r2p2::wire::{BundleWriter, Session};
 use r2p2::{Address, Digest, Instant};
 
 use super::*;
-use crate::metrics::telemetry::Recorder;
-use crate::node::group::execution::{OnPanic, execute, split_first};
+use crate::metrics::telemetry::{Recorder, StageTimes};
+use crate::node::group::execution::{OnPanic, execute_first, split_first};
 use crate::node::group::snapshot_store::SnapshotThread;
 use crate::node::loopback_datapath;
 use crate::node::process::Sockets;
@@ -112,13 +113,21 @@ fn slow_writes_pause_their_bundle_and_the_rest_is_split_in_order() {
     let (gate, clock) = (Arc::new(Gate::default()), Clock::new());
     gate.open();
     let mut applier = Applier::new(Gated { gate: Arc::clone(&gate) }, ApplierConfig::new(NodeId(1)));
-    let mut run = |work| execute(&mut applier, work, (clock, clock.now()), &mut TransmitBatch::new()).unwrap();
+    let mut run = |jobs: &mut VecDeque<Job>| {
+        execute_first(&mut applier, jobs, (clock, clock.now()), &mut TransmitBatch::new()).unwrap()
+    };
     let [opening, bundle] = session_with_bundle();
-    assert_eq!(run(opening), None);
-    let mut jobs = [(run(bundle).expect("the coarse clock has ticked"), None), (Work::Digest, None)].into();
+    let mut jobs = VecDeque::from([(opening, None), (bundle, Some(StageTimes::default())), (Work::Digest, None)]);
+    run(&mut jobs);
+
+    assert!(run(&mut jobs).is_none(), "an interrupted job is not recorded yet");
+    assert_eq!(jobs.len(), 2, "the coarse clock has ticked, so the bundle stays in the queue");
     assert_eq!(*gate.seen.lock().unwrap(), [2]);
+
     split_first(&mut jobs);
-    assert_eq!(jobs.into_iter().map(|(work, _)| run(work)).collect::<Vec<_>>(), [None, None, None]);
+    let is_recorded = [(); 3].map(|()| run(&mut jobs).is_some());
+    assert_eq!(is_recorded, [true, true, false]);
+    assert!(jobs.is_empty());
     assert_eq!((&*gate.seen.lock().unwrap(), applier.take_digest().unwrap().index), (&vec![2, 3, 4], 2));
 }
 
