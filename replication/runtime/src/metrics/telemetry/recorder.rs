@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use hovercraft_core::applier::SLICE;
 use hovercraft_core::id::NodeId;
 use hovercraft_core::node::Histogram;
 use r2p2::Instant;
@@ -25,6 +26,9 @@ pub fn stage_name(stage: &str) -> String {
 /// Minimum time between two log lines about slow operations. Under overload all of them are slow.
 const LOG_INTERVAL: Duration = Duration::from_secs(1);
 
+/// Maximum number of operations that are merged into one [`Sample`].
+const MERGED_MAX: u8 = 8;
+
 r2p2::counters! {
     /// Counters of the operations that a node has answered.
     pub struct OperationCounters;
@@ -33,15 +37,47 @@ r2p2::counters! {
     slow,
 }
 
+/// Consecutive operations that are recorded once, with their number as the weight.
+///
+/// They were received, ordered and committed at the same times, and their replies leave together.
+/// So their total duration is exact, and only the end of their execution is approximated.
+#[derive(Debug)]
+struct Sample {
+    stage_times: StageTimes,
+    first_executed: Instant,
+    last_executed: Instant,
+}
+
+impl Sample {
+    /// Whether the operations with the times `next`, whose execution ended at `now`, can be merged
+    /// into this sample. A trace needs exact times, and a slow operation must not be averaged with
+    /// the ones before it.
+    #[inline]
+    fn can_merge(&self, next: &StageTimes, now: Instant) -> bool {
+        let own = &self.stage_times;
+        own.committed == next.committed
+            && own.ordered == next.ordered
+            && own.received == next.received
+            && own.is_replier == next.is_replier
+            && !(own.is_traced || next.is_traced)
+            && own.operations.saturating_add(next.operations) <= MERGED_MAX
+            && now < self.first_executed + SLICE
+    }
+
+    /// Returns the time that stands for the end of each operation's execution.
+    fn executed(&self) -> Instant {
+        Instant::from_nanos(self.first_executed.as_nanos().midpoint(self.last_executed.as_nanos()))
+    }
+}
+
 /// Records the latencies and traces of operations, on the thread that executes them.
 #[derive(Debug)]
 pub(crate) struct Recorder {
     node: NodeId,
     clock: Clock,
     slow_ns: u64,
-    /// Executed operations whose replies are not sent yet, each with the time at which its
-    /// execution ended.
-    unanswered: Vec<(StageTimes, Instant)>,
+    /// Executed operations whose replies are not sent yet.
+    unanswered: Vec<Sample>,
     stages: [Histogram; 4],
     total: Histogram,
     next_line: Instant,
@@ -66,16 +102,22 @@ impl Recorder {
     /// when it was received, ordered and committed; without them it is not measured.
     #[inline]
     pub(crate) fn executed(&mut self, now: Instant, stage_times: Option<StageTimes>) {
-        if let Some(stage_times) = stage_times {
-            self.unanswered.push((stage_times, now));
+        let Some(stage_times) = stage_times else { return };
+        match self.unanswered.last_mut() {
+            Some(sample) if sample.can_merge(&stage_times, now) => {
+                sample.stage_times.operations += stage_times.operations;
+                sample.last_executed = now;
+            }
+            _ => self.unanswered.push(Sample { stage_times, first_executed: now, last_executed: now }),
         }
     }
 
     /// Records that the replies to all executed operations were sent at `now`, and updates the
     /// histograms and traces.
     pub(crate) fn answered(&mut self, now: Instant) {
-        for (stage_times, executed) in &self.unanswered {
-            let times = [stage_times.received, stage_times.ordered, stage_times.committed, *executed, now];
+        for sample in &self.unanswered {
+            let stage_times = &sample.stage_times;
+            let times = [stage_times.received, stage_times.ordered, stage_times.committed, sample.executed(), now];
             if stage_times.is_traced {
                 let times = if stage_times.is_replier { &times[..] } else { &times[..4] };
                 let trace = Trace::new(stage_times.cluster, stage_times.index, self.clock.now());
@@ -135,5 +177,49 @@ mod tests {
             let sums: Vec<f64> = recorder.histograms().iter().map(|histogram| histogram.sum_ns / 1e6).collect();
             assert_eq!((sums, recorder.counters.slow), (vec![1.0, 2.0, 4.0, 8.0, 15.0], slow));
         }
+    }
+
+    #[test]
+    fn merged_operations_keep_their_count_and_total_duration() {
+        let mut recorder = Recorder::new(NodeId(1), Clock::new(), 1);
+        for executed in 1..=20 {
+            recorder.executed(at(executed), Some(operation()));
+        }
+        let weights: Vec<_> = recorder.unanswered.iter().map(|sample| sample.stage_times.operations).collect();
+        assert_eq!(weights, [8, 8, 4]);
+
+        recorder.answered(at(1000));
+        let histograms = recorder.histograms();
+        assert!(histograms.iter().all(|histogram| histogram.count() == 20));
+        let sums_us: Vec<f64> = histograms.iter().map(|histogram| histogram.sum_ns / 1e3).collect();
+        assert_eq!(sums_us, [0.0, 0.0, 210.0, 19_790.0, 20_000.0]);
+        assert_eq!(recorder.counters.slow, 20);
+    }
+
+    #[test]
+    fn slow_traced_and_unrelated_operations_are_not_merged() {
+        let cases = [
+            (Instant::ZERO + SLICE, operation()),
+            (at(1), StageTimes { is_traced: true, ..operation() }),
+            (at(1), StageTimes { is_replier: false, ..operation() }),
+            (at(1), StageTimes { received: at(1), ..operation() }),
+            (at(1), StageTimes { ordered: at(1), ..operation() }),
+            (at(1), StageTimes { committed: at(1), ..operation() }),
+        ];
+        for (executed, next) in cases {
+            let mut recorder = Recorder::new(NodeId(1), Clock::new(), 1);
+            recorder.executed(Instant::ZERO, Some(operation()));
+            recorder.executed(executed, Some(next));
+            assert_eq!(recorder.unanswered.len(), 2, "{next:?}");
+        }
+    }
+
+    fn at(micros: u64) -> Instant {
+        Instant::ZERO + Duration::from_micros(micros)
+    }
+
+    /// An operation that was received, ordered and committed at time zero.
+    fn operation() -> StageTimes {
+        StageTimes { operations: 1, is_replier: true, ..StageTimes::default() }
     }
 }
