@@ -56,6 +56,18 @@ impl MessageHead {
         Ok(packets)
     }
 
+    /// Returns the message as one packet, or `None` if `body` does not fit into one.
+    ///
+    /// This and the functions that it calls are inlined so that a caller which has just built the head
+    /// writes its fields straight into the packet, without copying [`Extensions`].
+    #[inline(always)]
+    pub(crate) fn single_packet(&self, body: &[u8], packet_max: usize) -> Option<Bytes> {
+        match Cut::new(self, body, packet_max) {
+            Ok(cut) if cut.packets == 1 => Some(cut.first_packet()),
+            _ => None,
+        }
+    }
+
     /// Returns this message header with a hash of `body` added, if the message needs several
     /// packets of `packet_max` bytes (protocol.md §3.2). A header without any extensions stays
     /// unchanged, because a client that has sent no extensions cannot read the hash.
@@ -126,7 +138,7 @@ pub(crate) fn write_chosen_packets(
 ) -> Result<u16, TooLong> {
     let cut = Cut::new(head, body, packet_max)?;
     if chosen.clone().next() == Some(0) {
-        cut.write_first(emit);
+        emit(cut.first_packet());
     }
     if cut.packets > 1 {
         cut.write_later(chosen.skip_while(|order| *order == 0).take_while(|order| *order < cut.packets), emit);
@@ -169,7 +181,7 @@ struct Cut<'a> {
 }
 
 impl<'a> Cut<'a> {
-    #[inline]
+    #[inline(always)]
     fn new(head: &'a MessageHead, body: &'a [u8], packet_max: usize) -> Result<Self, TooLong> {
         let len = body.len();
         // The packets of a client with a key are sealed later, which must not make them too long.
@@ -203,7 +215,8 @@ impl<'a> Cut<'a> {
         Ok(Self { head, header_len, first, later, later_len, packets })
     }
 
-    fn write_first(&self, emit: &mut dyn FnMut(Bytes)) {
+    #[inline(always)]
+    fn first_packet(&self) -> Bytes {
         let header = Header {
             kind: self.head.kind,
             policy: self.head.policy,
@@ -218,7 +231,7 @@ impl<'a> Cut<'a> {
         packet.resize(self.header_len, 0);
         header.emit(&mut packet);
         packet.extend_from_slice(self.first);
-        emit(packet.into());
+        packet.into()
     }
 
     /// Writes the packets whose numbers are in `orders`. Each number must be at least 1 and below

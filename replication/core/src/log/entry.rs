@@ -181,6 +181,7 @@ impl RequestHead {
     }
 
     /// Returns the header extensions that identify this request in its reply (protocol.md §3.5).
+    #[inline]
     pub fn name(&self) -> Extensions {
         let entry_index = (self.nonce != 0).then_some(self.nonce);
         Extensions { session: self.session, entry_index, key: ClientKey::of_reply(self.key), ..Extensions::default() }

@@ -99,10 +99,22 @@ impl Responses {
         body: &[u8],
         emit: &mut dyn FnMut(Bytes),
     ) -> Result<(), TooLong> {
-        let (head, name) = (response_head(rid, extensions).with_digest(body, self.packet_max), Name::of(&extensions));
+        let head = response_head(rid, extensions);
+        let Some(packet) = head.single_packet(body, self.packet_max) else {
+            return self.send_large(&head, body, emit);
+        };
+        emit(packet);
+        Ok(())
+    }
+
+    /// Sends a response that does not fit into one packet, and keeps it if its client can pull it.
+    #[inline(never)]
+    fn send_large(&mut self, head: &MessageHead, body: &[u8], emit: &mut dyn FnMut(Bytes)) -> Result<(), TooLong> {
+        let head = head.with_digest(body, self.packet_max);
+        let name = Name::of(&head.extensions);
         let unasked = if name.is_some() { UNASKED_PACKETS } else { u16::MAX };
-        let packets = write_chosen_packets(&head, body, self.packet_max, 0..unasked, emit)?;
-        if let Some(name) = name.filter(|_| packets > 1) {
+        write_chosen_packets(&head, body, self.packet_max, 0..unasked, emit)?;
+        if let Some(name) = name {
             self.keep(name, head, body);
         }
         Ok(())
@@ -218,6 +230,21 @@ mod tests {
         let pulled = pull(&mut responses, named(5, 1, 1), &[0, 33, last as u16, last as u16 + 1]);
         assert_eq!(pulled.unwrap(), [0, 33, last].map(|at| whole[at].clone()));
         assert_eq!(pull(&mut responses, named(6, 1, 1), &[0]), None);
+    }
+
+    #[test]
+    fn responses_around_the_size_of_one_packet_equal_those_of_write_response() {
+        for extensions in [Extensions::default(), named(0, 1, 1), named(5, 1, 1)] {
+            for len in 0..300 {
+                let body = vec![1; len];
+                let mut expected = Vec::new();
+                write_response(7, extensions, &body, 256, &mut |packet| expected.push(packet)).unwrap();
+
+                let mut responses = Responses::new(256);
+                assert_eq!(send(&mut responses, extensions, &body), expected);
+                assert_eq!(responses.held_bytes() > 0, extensions.session.is_some() && expected.len() > 1);
+            }
+        }
     }
 
     #[test]

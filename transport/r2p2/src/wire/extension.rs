@@ -291,7 +291,9 @@ impl Extensions {
         + KEY_LEN;
 
     /// Returns the length of a header with these extensions, in bytes.
+    #[inline(always)]
     pub const fn header_len(&self) -> usize {
+        #[inline]
         const fn len(present: bool, value_len: usize) -> usize {
             if present { PREFIX_LEN + value_len } else { 0 }
         }
@@ -404,6 +406,7 @@ impl Extensions {
 
     /// Encodes the header extensions into `buffer`. Writes exactly `header_len() - HEADER_LEN`
     /// bytes.
+    #[inline(always)]
     pub(super) fn emit(&self, buffer: &mut [u8]) {
         let mut rest = buffer;
         if let Some(Session { client, seq, first_unacked }) = self.session {
@@ -457,6 +460,7 @@ impl Extensions {
 
 /// Splits an extension off the front of `rest`, writes its type and length, and returns its value
 /// for the caller to fill in.
+#[inline]
 fn put<'a>(rest: &mut &'a mut [u8], kind: u8, len: usize) -> &'a mut [u8] {
     let (extension, after) = std::mem::take(rest).split_at_mut(PREFIX_LEN + len);
     *rest = after;

@@ -93,6 +93,7 @@ impl Header {
     }
 
     /// Returns the number of bytes that [`emit`](Self::emit) writes.
+    #[inline]
     pub fn header_len(&self) -> usize {
         self.extensions.header_len()
     }
@@ -102,7 +103,7 @@ impl Header {
     /// # Panics
     ///
     /// If `buffer` is shorter than [`header_len`](Self::header_len).
-    #[inline]
+    #[inline(always)]
     pub fn emit(&self, buffer: &mut [u8]) {
         let len = self.header_len();
         let buffer = &mut buffer[..len];
