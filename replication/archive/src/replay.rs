@@ -190,8 +190,11 @@ impl Replay {
             }
         }
 
-        // The cluster may not even have existed at a time before its clock was set.
-        if matches!(target, Target::Time(_)) && self.time().is_none() {
+        // Until the cluster's clock is set, only the oldest base shows that the cluster existed at a time.
+        if let Target::Time(time) = target
+            && self.time().is_none()
+            && history.ranges().first().and_then(|range| range.from).is_none_or(|from| time < from)
+        {
             return Err(ArchiveError::NoBase);
         }
         Ok(())

@@ -255,12 +255,13 @@ fn points_outside_the_archive_are_refused() {
 }
 
 #[test]
-fn no_time_is_covered_before_the_clock_is_set() {
+fn before_the_clock_is_set_a_time_is_covered_from_the_oldest_base_on() {
     let fixture = Fixture::new();
     fixture.base(1);
     fixture.segment(2, 10);
 
     assert!(matches!(fixture.replay(Target::Time(ZERO)), Err(ArchiveError::NoBase)));
+    assert_eq!(fixture.replay(Target::Time(time_of(1))).unwrap(), 1);
     assert_eq!(fixture.replay_with(Target::Entry(1), &Unsigned).unwrap().time(), None);
 }
 

@@ -35,6 +35,7 @@ struct State {
     term: Option<Term>,
     log_time: Instant,
     time: UnixTime,
+    is_clock_set: bool,
     /// The state hash for each version of the program that has executed the entry.
     hashes: BTreeMap<u32, u64>,
 }
@@ -54,8 +55,14 @@ impl Archived {
         }
 
         let log_time = applier.sessions().time();
-        let time = applier.apply_report().clock.at(log_time);
-        let state = self.states.entry(place).or_insert(State { term, log_time, time, hashes: BTreeMap::new() });
+        let clock = applier.apply_report().clock;
+        let state = self.states.entry(place).or_insert(State {
+            term,
+            log_time,
+            time: clock.at(log_time),
+            is_clock_set: clock.is_set(),
+            hashes: BTreeMap::new(),
+        });
         state.term = state.term.or(term);
         if is_damaged {
             self.has_damage = true;
@@ -79,6 +86,11 @@ impl Archived {
     /// Returns the time of day of an entry, or `None` if no node has executed it.
     pub(crate) fn time(&self, cluster: ClusterId, index: LogIndex) -> Option<UnixTime> {
         self.states.get(&(cluster, index)).map(|state| state.time)
+    }
+
+    /// Returns whether the cluster had agreed on a time of day when it executed an entry.
+    pub(crate) fn has_time_of_day(&self, cluster: ClusterId, index: LogIndex) -> bool {
+        self.states.get(&(cluster, index)).is_some_and(|state| state.is_clock_set)
     }
 
     /// Returns whether the time of day has ever gone back in `cluster`.

@@ -99,7 +99,13 @@ fn random_time(world: &World, history: &History, range: &Range, rng: &mut SmallR
     let time_of = |index| world.checkers().archived().time(history.cluster(), index);
     let of_entry = time_of(rng.random_range(range.first..=range.last))?;
     let time = UnixTime::from_nanos(of_entry.as_nanos().saturating_sub(rng.random_range(0..=1)));
-    Some(Target::Time(time)).filter(|_| time_of(range.first) <= Some(time) && Some(time) < time_of(range.last))
+    // A base from before the cluster's clock was set has only the time at which it was written.
+    let from = if world.checkers().archived().has_time_of_day(history.cluster(), range.first) {
+        time_of(range.first)
+    } else {
+        range.from
+    };
+    Some(Target::Time(time)).filter(|_| from <= Some(time) && Some(time) < time_of(range.last))
 }
 
 /// Reports a failed replay within a listed range, unless an injected fault explains it.
