@@ -1,4 +1,4 @@
-//! What the commands that write or read an archive share.
+//! Helpers for the commands that write or read an archive.
 
 use std::fmt::Debug;
 use std::path::{Path, PathBuf};

@@ -22,7 +22,7 @@ use crate::backups::CurrentKeys;
 use crate::output::Failure;
 use crate::signals::StopSignals;
 
-/// Time between two checks that nobody has deleted a file since the newest base.
+/// Time between two checks that no file after the newest base has been deleted.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Archives into `directory`, whose lock the caller holds, until a signal stops the process.
