@@ -114,7 +114,7 @@ impl Meta {
             .with_time(self.log_time)
     }
 
-    /// Encodes the metadata in the format of the [module](self).
+    /// Encodes the metadata as a snapshot stores it.
     pub fn emit(&self) -> Bytes {
         let (membership, settings) = (self.membership.emit(), self.settings.emit());
         let mut to = Vec::with_capacity(
