@@ -51,6 +51,7 @@ pub struct Archiving {
     leaders: Leaders,
     /// For each cluster: the entry up to which the archiver has claimed that it can be recovered.
     claimed: BTreeMap<ClusterId, LogIndex>,
+    are_claims_due: bool,
 }
 
 impl Archiving {
@@ -74,6 +75,7 @@ impl Archiving {
             status: Status::default(),
             leaders: Leaders::default(),
             claimed: BTreeMap::new(),
+            are_claims_due: false,
         }
     }
 
@@ -174,6 +176,10 @@ impl Archiving {
 
         if self.disk.has_crashed() {
             world.tally_mut().count("archiver_crashes");
+            // Files that were pruned before the crash stay deleted.
+            for event in events.into_iter().filter(|event| matches!(event, Event::Pruned { .. })) {
+                self.handle(world, event);
+            }
             // The archiver may have acted on the failed calls, which a dead process cannot.
             if self.rng.random() {
                 self.lose_power(world);
@@ -184,6 +190,10 @@ impl Archiving {
         }
         for event in events {
             self.handle(world, event);
+        }
+        // The disk already reflects all of the events, so a check between them could miss a pruning.
+        if std::mem::take(&mut self.are_claims_due) {
+            self.check_claims(world, &self.list());
         }
     }
 
@@ -255,9 +265,7 @@ impl Archiving {
         let Some(executed) = self.leaders.executed_at(cluster, world_time(recoverable_at)) else { return };
         if !self.has_reached(cluster, executed) {
             self.claimed.insert(cluster, executed);
-            if self.rng.random_bool(CLAIMS_CHECKED) {
-                self.check_claims(world, &self.list());
-            }
+            self.are_claims_due |= self.rng.random_bool(CLAIMS_CHECKED);
         }
     }
 
