@@ -199,7 +199,6 @@ fn fold(rounds: usize, nodes: &[UdpSocket], listener: &UdpSocket, through: Addre
                 arm,
                 entries_term: 1,
                 count: 1,
-                read_indexes: 0,
             };
             let append = internal(0, kind::APPEND, |to| {
                 head.emit(to);

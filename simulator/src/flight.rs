@@ -14,7 +14,7 @@ use r2p2::wire::{Extensions, Header, MessageType, Packet, Policy};
 /// flipped bit counts as garbage, whatever it looks like. The kind `protector` stands for the
 /// encryption layer's challenges and proofs, and the packets that it retransmits after a proof
 /// (§3.5).
-pub const KINDS: [(&str, &[u8]); 37] = [
+pub const KINDS: [(&str, &[u8]); 39] = [
     ("request", &[]),
     ("response", &[]),
     ("event", &[]),
@@ -25,6 +25,8 @@ pub const KINDS: [(&str, &[u8]); 37] = [
     ("append_ack", &[2]),
     ("heartbeat", &[3]),
     ("commit_notice", &[4]),
+    ("read_round", &[36]),
+    ("read_ack", &[37]),
     ("vote", &[5]),
     ("vote_reply", &[6]),
     ("timeout_now", &[7]),

@@ -31,6 +31,8 @@ pub(crate) struct Made {
     pub(crate) next_timer: Option<(Instant, u64)>,
     /// Whether the call has changed a parallel service.
     pub(crate) has_partitions: bool,
+    /// Whether the call is a read that has asked for the time.
+    pub(crate) used_time: bool,
 }
 
 /// One call of the service.

@@ -167,6 +167,7 @@ impl Twin {
             {
                 self.expected.differs(format!("it has another hash after entry {}", found.index));
             }
+            self.applier.take_executed_reads();
             self.applier.take_local_replies().for_each(|reply| self.expected.answered_locally(&reply));
             if !self.jobs.is_empty() && self.rng.random_bool(if has_moved { self.haste / 8.0 } else { haste }) {
                 let position = self.rng.random_range(0..self.jobs.len().min(self.workers));

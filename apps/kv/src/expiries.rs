@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_core::table::ByteTable;
-use hovercraft_core::{Context, Instant};
+use hovercraft_core::{Context, Instant, QueryContext};
 use serde::{Deserialize, Serialize};
 
 /// Id of the timer that expires keys. Each partition (shard) of the key-value store has only this
@@ -78,11 +78,13 @@ impl Expiries {
         }
     }
 
-    /// Whether `key` has expired at `now`, but the expiry timer has not removed it yet.
+    /// Whether `key` has expired, but the expiry timer has not removed it yet.
+    ///
+    /// It asks for the time only if the key has a deadline, because that costs a read a log entry.
     #[inline]
-    pub(super) fn is_overdue(&self, key: &[u8], now: Instant) -> bool {
-        let has_passed = |deadline: Bytes| deadline[..] <= now.as_nanos().to_be_bytes()[..];
-        self.may_be_overdue(now) && self.deadlines.get(key).is_some_and(has_passed)
+    pub(super) fn is_overdue(&self, key: &[u8], context: &QueryContext) -> bool {
+        let has_passed = |deadline: Bytes| deadline[..] <= context.now().as_nanos().to_be_bytes()[..];
+        !self.deadlines.is_empty() && self.deadlines.get(key).is_some_and(has_passed)
     }
 
     /// Whether any deadline may have passed.

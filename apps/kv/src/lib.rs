@@ -18,7 +18,7 @@ use hovercraft_core::service::{
     BoxError, Bytewise, Needs, Parallel, ParallelMachine, Parts, Reply, StateMachine, decode, encode, partition_of,
 };
 use hovercraft_core::table::ByteTable;
-use hovercraft_core::{Class, ClientId, Context, Instant, QueryContext, SessionEnd};
+use hovercraft_core::{Class, ClientId, Context, QueryContext, SessionEnd};
 use serde::{Deserialize, Serialize};
 
 pub use codec::{Change, CodecError, KEY_MAX, PAGE_MAX, Page, Request, Response, VALUE_MAX};
@@ -146,9 +146,9 @@ impl Partition {
     }
 
     /// Iterates over the rows in `start..end` that have not expired.
-    fn range(&self, start: &[u8], end: Option<&[u8]>, now: Instant) -> impl Iterator<Item = (Bytes, Bytes)> {
+    fn range(&self, start: &[u8], end: Option<&[u8]>, context: &QueryContext) -> impl Iterator<Item = (Bytes, Bytes)> {
         let keys = (Bound::Included(start), end.map_or(Bound::Unbounded, Bound::Excluded));
-        self.pairs.range(keys).filter(move |(key, _)| !self.expiries.is_overdue(key, now))
+        self.pairs.range(keys).filter(move |(key, _)| !self.expiries.is_overdue(key, context))
     }
 
     /// Number of bytes that count against the quota.
@@ -198,7 +198,7 @@ impl ParallelMachine for Partition {
     fn query_across(parts: &Parts<Self>, request: &Bytes, context: &QueryContext, reply: &mut Reply) {
         let response = match Request::decode(request) {
             Ok(Request::Scan { start, end, limit }) => {
-                let ranges = parts.iter().map(|partition| partition.range(&start, end.as_deref(), context.now()));
+                let ranges = parts.iter().map(|partition| partition.range(&start, end.as_deref(), context));
                 scan::scan(ranges, limit, reply.remaining())
             }
             Ok(Request::Quota { bytes: None }) => {
@@ -223,7 +223,7 @@ impl StateMachine for Partition {
 
     fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
         if self.expiries.may_be_overdue(context.now())
-            && let Some(key) = Request::key_in(request).filter(|key| self.expiries.is_overdue(key, context.now()))
+            && let Some(key) = Request::key_in(request).filter(|key| self.expiries.is_overdue(key, context))
         {
             self.expiries.remove(key, context);
             self.del(key, Change::Expired, context);
@@ -238,7 +238,7 @@ impl StateMachine for Partition {
     fn query(&self, request: &Bytes, context: &QueryContext, reply: &mut Reply) {
         match Request::read(&request[..]) {
             Ok(Request::Get { key }) => {
-                let value = self.pairs.get_pinned(key).filter(|_| !self.expiries.is_overdue(key, context.now()));
+                let value = self.pairs.get_pinned(key).filter(|_| !self.expiries.is_overdue(key, context));
                 Response::write_value(value.as_deref(), |bytes| reply.write(bytes));
             }
             Ok(_) => Response::Error("a write was ordered as a read".to_owned()).write(|bytes| reply.write(bytes)),

@@ -166,7 +166,6 @@ fn appends_with_another_arm_id_or_sender_are_ignored() {
         entries_term: TERM,
         count: 1,
         commit: 0,
-        read_indexes: 0,
     };
     let plain = AppendHead { arm: 0, ..head };
     let other = AppendHead { arm: harness.arm ^ 1, ..head };
@@ -444,16 +443,7 @@ impl Harness {
 
     pub(super) fn append(&mut self, last: u64, persisted: u64) {
         let (arm, prev) = (self.arm, last - 1);
-        let head = AppendHead {
-            prev,
-            prev_term: TERM,
-            persisted,
-            arm,
-            entries_term: TERM,
-            count: 1,
-            commit: 0,
-            read_indexes: 0,
-        };
+        let head = AppendHead { prev, prev_term: TERM, persisted, arm, entries_term: TERM, count: 1, commit: 0 };
         self.receive(address(1), &envelope(1), kind::APPEND, |to| head.emit(to));
     }
 

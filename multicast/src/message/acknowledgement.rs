@@ -60,9 +60,6 @@ pub struct AppendAck {
     /// Size of the sender's file system in bytes, for the default quota. Only a durable node's reply
     /// to a Heartbeat carries it.
     pub disk_size: Option<u64>,
-    /// Number of the sender's request for a read index, or 0 for none (protocol.md §5.8). Always 0
-    /// in a message to the aggregator.
-    pub read_question: u64,
     /// Confirms receipt of an Append that the leader sent to help this follower catch up. The value
     /// is that Append's last log index, or 0 if none has arrived since the previous
     /// acknowledgement. The follower may not have appended the entries yet. Always 0 in a message
@@ -89,20 +86,15 @@ impl AppendAck {
     /// are present.
     #[inline]
     pub fn encoded_len(&self) -> usize {
-        let optional = [
-            (self.heartbeat, 8),
-            (self.reject.is_some(), 24),
-            (self.arrived > 0, 8),
-            (self.read_question > 0, 8),
-            (self.disk_size.is_some(), 8),
-        ];
+        let optional =
+            [(self.heartbeat, 8), (self.reject.is_some(), 24), (self.arrived > 0, 8), (self.disk_size.is_some(), 8)];
         54 + optional.iter().map(|(is_present, len)| usize::from(*is_present) * len).sum::<usize>()
     }
 
     /// Writes the fields.
     pub fn emit(&self, to: &mut Writer) {
         let heartbeat = u8::from(self.heartbeat) + u8::from(self.of_copy);
-        to.u8(heartbeat + 4 * u8::from(self.read_question > 0) + 8 * u8::from(self.disk_size.is_some()));
+        to.u8(heartbeat + 8 * u8::from(self.disk_size.is_some()));
         to.u8(u8::from(self.reject.is_some()) + 2 * u8::from(self.arrived > 0) + 4 * (self.format.number() - 1));
         for number in [self.matched, self.applied, self.commit, self.arm] {
             to.u64(number);
@@ -122,9 +114,6 @@ impl AppendAck {
         if self.arrived > 0 {
             to.u64(self.arrived);
         }
-        if self.read_question > 0 {
-            to.u64(self.read_question);
-        }
         if let Some(size) = self.disk_size {
             to.u64(size);
         }
@@ -136,8 +125,7 @@ impl AppendAck {
     /// [`MessageError`] if a field is missing or invalid.
     pub fn parse(from: &mut Reader<'_>) -> Result<Self, MessageError> {
         let first = from.u8()?;
-        let heartbeat = first & !(4 | 8);
-        let asks = first & 4 != 0;
+        let heartbeat = first & !8;
         let has_disk_size = first & 8 != 0;
         if heartbeat > 2 || heartbeat == 0 && has_disk_size {
             return Err(MessageError::BadValue("heartbeat"));
@@ -162,12 +150,11 @@ impl AppendAck {
             disk_wait_us: 0,
             service_wait_us: 0,
             disk_size: None,
-            read_question: 0,
             arrived: 0,
             reject: None,
         };
         if ack.arm != 0 {
-            if heartbeat || rejects || has_arrived || asks {
+            if heartbeat || rejects || has_arrived {
                 return Err(MessageError::BadValue("acknowledgement with an arm id"));
             }
             (ack.epoch, ack.tag) = (from.u64()?, from.u64()?);
@@ -185,12 +172,6 @@ impl AppendAck {
             ack.arrived = from.number()?;
             if ack.arrived == 0 {
                 return Err(MessageError::BadValue("index of an Append that has arrived"));
-            }
-        }
-        if asks {
-            ack.read_question = from.number()?;
-            if ack.read_question == 0 {
-                return Err(MessageError::BadValue("number of a question"));
             }
         }
         if has_disk_size {

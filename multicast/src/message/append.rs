@@ -23,9 +23,7 @@ pub struct AppendHead {
     pub arm: u64,
     /// Term of all entries in this message.
     pub entries_term: Term,
-    /// Number of answers to followers' read index requests that follow the entries in this message.
-    pub read_indexes: u8,
-    /// Number of entries in this message, below 2²⁴.
+    /// Number of entries in this message.
     pub count: u32,
 }
 
@@ -40,7 +38,7 @@ impl AppendHead {
         for number in [self.prev, self.prev_term, self.commit, self.persisted, self.arm, self.entries_term] {
             to.u64(number);
         }
-        to.u32(u32::from(self.read_indexes) << 24 | self.count);
+        to.u32(self.count);
     }
 
     /// Parses the fields up to the first entry.
@@ -55,8 +53,7 @@ impl AppendHead {
             persisted: from.number()?,
             arm: from.u64()?,
             entries_term: from.number()?,
-            read_indexes: from.u8()?,
-            count: u32::from(from.u8()?) << 16 | u32::from(from.u16()?),
+            count: from.u32()?,
         };
         // Otherwise the `raft` crate would treat an index outside the log as matching (protocol.md
         // §11).
@@ -65,9 +62,6 @@ impl AppendHead {
         }
         if head.entries_term < head.prev_term || (head.count > 0 && head.entries_term == 0) {
             return Err(MessageError::BadValue("entries' term"));
-        }
-        if head.read_indexes > 0 && (head.count == 0 || head.arm != 0) {
-            return Err(MessageError::BadValue("number of read indexes"));
         }
         Ok(head)
     }

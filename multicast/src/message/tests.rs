@@ -199,7 +199,7 @@ fn any_seen() -> impl Strategy<Value = Seen> {
     let append = (1..NUMBER_MAX, 1..1000u64, number(), number(), any::<u64>(), any::<u32>()).prop_map(
         |(prev, prev_term, commit, persisted, arm, count)| {
             let (entries_term, count) = (prev_term + 1, count >> 8);
-            Seen::Append(AppendHead { prev, prev_term, commit, persisted, arm, entries_term, count, read_indexes: 0 })
+            Seen::Append(AppendHead { prev, prev_term, commit, persisted, arm, entries_term, count })
         },
     );
     let reject = (number(), number(), number()).prop_map(|(index, hint, hint_term)| Reject { index, hint, hint_term });
@@ -225,7 +225,6 @@ fn any_seen() -> impl Strategy<Value = Seen> {
                 disk_wait_us: if heartbeat { applied as u32 } else { 0 },
                 service_wait_us: if heartbeat { commit as u32 } else { 0 },
                 disk_size: (heartbeat && commit % 2 == 1).then_some(commit),
-                read_question: if arm == 0 { commit % 3 } else { 0 },
                 arrived: if heartbeat { applied } else { 0 },
                 reject,
             })

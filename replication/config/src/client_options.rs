@@ -216,7 +216,7 @@ impl ClientOptions {
             needs_cluster: true,
             remote: self.nodes.iter().any(|(_, at)| at.ipv4().is_none_or(|ip| !ip.is_loopback())),
             direct_reads: self.direct_reads && self.mode.is_spread(),
-            orders_lone_reads: true,
+            single_reads_to_group: true,
             bundle_max: if self.bundles { r2p2::wire::BUNDLE_MAX.into() } else { 1 },
             timeout: self.timeout,
             session_expiry: self.session_expiry,

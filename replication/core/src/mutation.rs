@@ -155,6 +155,13 @@ mutations! {
         "A node drops the bodies of replaced entries instead of returning them to the unordered set";
     FetchedBodyUnchecked "fetched-body-unchecked" "§7.1"
         "A node does not check that a fetched body matches the requested identity";
+    // Direct reads.
+    CommitIndexAsReadIndex "commit-index-as-read-index" "§5.8" "The read index is the leader's commit index";
+    RoundBeforeRead "round-before-read" "§5.8" "A round that started before a read confirms it";
+    ReadIndexBeforeQuorum "read-index-before-quorum" "§5.8" "The leader releases a read index without a quorum";
+    HalfOfJointConfirms "half-of-joint-confirms" "§5.8" "The new half of a joint membership confirms a read";
+    ReadSeesStaleTime "read-sees-stale-time" "§5.8" "A direct read is answered with the time of an old entry";
+    ReadOvertakesTimer "read-overtakes-timer" "§5.8" "A direct read is answered before a timer that was due";
     // Timers, the time of day, and messages to clients.
     LocalReadBeforePosition "local-read-before-position" "§5.13"
         "A local read is executed although the replica has not reached its position";

@@ -21,9 +21,10 @@ pub struct Knowledge {
 
 impl Knowledge {
     /// Returns the state of a node before or after a message of the kind `what`. `None` if the node
-    /// is the leader, or if the message is not a heartbeat, commit notice or AggCommit.
+    /// is the leader, or if the message is not a heartbeat, commit notice, ReadRound or AggCommit.
     pub fn at(what: &str, consensus: &Consensus) -> Option<Self> {
-        (matches!(what, "heartbeat" | "commit_notice" | "agg_commit") && consensus.role() != Role::Leader)
+        (matches!(what, "heartbeat" | "commit_notice" | "read_round" | "agg_commit")
+            && consensus.role() != Role::Leader)
             .then(|| Self { term: consensus.term(), verified: consensus.verified(), commit: consensus.commit() })
     }
 }

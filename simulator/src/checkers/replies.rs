@@ -8,7 +8,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use hovercraft_core::applier::{Applier, Committed, Effect, Work};
+use hovercraft_core::applier::{Applier, Committed, DirectRead, Effect, Work};
 use hovercraft_core::log::entry::RequestHead;
 use hovercraft_core::log::tick_entry::TickEntry;
 use hovercraft_core::session::{Lookup, REPLY_COST, Remembered};
@@ -100,8 +100,9 @@ impl Replies {
     pub(crate) fn handled(&mut self, work: &Work, effect: Effect, calls: Option<&[Made]>, applier: &Applier) -> Result {
         let checked = match work {
             Work::Apply(operation) => self.applied(operation, effect, calls, applier),
-            Work::Query { request, body, .. } if effect == Effect::Queried => self.read(request, body, calls, applier),
-            Work::Query { request, .. } | Work::RetransmitReply { request } => {
+            Work::Query(read) if effect == Effect::Queried => self.read(read, calls, applier),
+            Work::Query(_) if effect == Effect::ReadPostponed => Ok(()),
+            Work::Query(DirectRead { request, .. }) | Work::RetransmitReply { request } => {
                 self.owe(request, request.client, Contents::of_table(request, applier.last_begun(), applier));
                 Ok(())
             }
@@ -164,11 +165,17 @@ impl Replies {
 
     /// Checks a direct read, which was executed without a log entry, and records the reply that the
     /// applier must send.
-    fn read(&mut self, request: &RequestHead, body: &Bytes, calls: Option<&[Made]>, applier: &Applier) -> Holds {
+    fn read(&mut self, read: &DirectRead, calls: Option<&[Made]>, applier: &Applier) -> Holds {
+        let DirectRead { request, body, leader_time, .. } = read;
         let found = request.session.map(|of| applier.sessions().lookup(of.client, request.key, of.seq));
         let is_admitted = !matches!(found, Some(Lookup::NoSession | Lookup::Executed(_)));
         invariant!(is_admitted, "a direct read needs an open session of its key that keeps no reply to it");
         let made = call_of(request, Some(Action::Read(body.clone())), calls, applier)?;
+        if let Some(time) = *leader_time {
+            invariant!(!made.is_some_and(|made| made.used_time), "a read that asks for the time waits for a new entry");
+            let is_due = applier.timers().iter().next().is_some_and(|(at, _)| at <= time);
+            invariant!(!is_due, "a direct read waits for the timers that were due before it");
+        }
         let mut contents = Contents::of_call(applier.applied(), made);
         // The service may leave the read to an entry. Only an entry can refuse it.
         match contents.status.flatten() {

@@ -205,8 +205,8 @@ impl SessionUse {
     }
 }
 
-/// Returns whether a request is a direct read (one without a log entry), which has the policy
-/// `Fixed`. Always false for a client that gives all requests this policy.
+/// Returns whether the client allows the nodes to answer a read without a log entry. Always false if it
+/// gives all requests that policy.
 fn is_direct(request: &Header, config: &ClientConfig) -> bool {
-    request.policy == Policy::Fixed && config.policy != Some(Policy::Fixed)
+    matches!(request.policy, Policy::Fixed | Policy::LoadBalanced) && config.policy != Some(request.policy)
 }

@@ -106,13 +106,26 @@ fn internal(envelope: &Envelope, message: &Message) -> String {
             };
             let under = if append.arm == 0 { String::new() } else { format!(", arm id {:08x}", append.arm >> 32) };
             let (prev_term, commit) = (append.prev_term, append.commit);
-            let reads = append.read_indexes.iter().map(|of| format!(", read index {} of {}", of.number, of.node));
-            let reads: String = reads.collect();
-            format!("term {term}: {what} after {prev} of term {prev_term}, commit {commit}{under}{reads}")
+            format!("term {term}: {what} after {prev} of term {prev_term}, commit {commit}{under}")
         }
         Message::AppendAck(ack) => acknowledgement(term, ack),
         Message::Heartbeat(heartbeat) => format!("term {term}: last {}, commit {}", heartbeat.last, heartbeat.commit),
         Message::CommitNotice(notice) => format!("term {term}: commit {}", notice.commit),
+        Message::ReadRound(message) => {
+            let round = message.round.map(|round| format!(", round {round}")).unwrap_or_default();
+            let replies =
+                message.replies.iter().map(|reply| format!(", read index {} for {}", reply.index, reply.node));
+            format!("term {term}: commit {}{round}{}", message.commit, replies.collect::<String>())
+        }
+        Message::ReadAck(ack) => {
+            let round = ack.round.map(|round| format!(", confirms round {round}")).unwrap_or_default();
+            let query = match ack.query {
+                Some(query) if query.needs_entry => ", asks for a new entry as read index",
+                Some(_) => ", asks for a read index",
+                None => "",
+            };
+            format!("term {term}{round}{query}")
+        }
         Message::Vote(vote) => {
             let asks = if vote.pre { "pre-vote request for" } else { "vote request for" };
             let transfer = if vote.transfer { ", leader transfer" } else { "" };
@@ -213,9 +226,7 @@ fn acknowledgement(term: u64, ack: &AppendAck) -> String {
     };
     let replies = if *heartbeat { " (heartbeat)" } else { "" };
     let under = if *arm == 0 { String::new() } else { format!(", arm id {:08x}", arm >> 32) };
-    let asks =
-        if ack.read_question == 0 { String::new() } else { format!(", asks for read index {}", ack.read_question) };
-    format!("term {term}: {says}, commit {commit}, applied {applied}{replies}{under}{asks}")
+    format!("term {term}: {says}, commit {commit}, applied {applied}{replies}{under}")
 }
 
 /// The first 32 bits of a request's identity, which is enough to tell requests apart.

@@ -171,16 +171,7 @@ fn append() -> Append {
         AppendEntry { entry, body: None }
     };
     let entries = AppendEntries((1..=BATCH as u64).map(entry).collect());
-    Append {
-        prev: 10,
-        prev_term: 2,
-        commit: 10,
-        persisted: 10,
-        arm: 0,
-        entries_term: 2,
-        entries,
-        read_indexes: Vec::new(),
-    }
+    Append { prev: 10, prev_term: 2, commit: 10, persisted: 10, arm: 0, entries_term: 2, entries }
 }
 
 fn append_build() -> Box<dyn FnMut()> {

@@ -25,6 +25,8 @@ pub enum Effect {
     Wrote,
     /// A read was executed.
     Queried,
+    /// A direct read depends on the time, and must run again after a new entry.
+    ReadPostponed,
     /// The entry is a read that another node executes.
     ReadElsewhere,
     /// The request was refused without being executed. Its client is incompatible with the active
@@ -172,7 +174,7 @@ impl ApplierCounters {
     pub(super) fn count(&mut self, effect: Effect) {
         let counter = match effect {
             Effect::TermStart | Effect::Membership | Effect::Settings | Effect::Tick => return,
-            Effect::Retransmitted | Effect::Hashed => return,
+            Effect::Retransmitted | Effect::Hashed | Effect::ReadPostponed => return,
             Effect::SessionOpened => &mut self.sessions_opened,
             Effect::Wrote => &mut self.writes_applied,
             Effect::Queried => &mut self.reads_executed,

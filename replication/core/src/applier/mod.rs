@@ -16,6 +16,7 @@
 
 mod config;
 pub(crate) mod digests;
+mod direct_read;
 mod effect;
 mod failure;
 mod fingerprint;
@@ -52,12 +53,13 @@ use crate::panics::catch;
 use crate::reasons::SKIPPED;
 pub use crate::restore::RestoreError;
 use crate::service::table::{Meter, scope};
-use crate::service::{Caller, Descriptor, Machine, QueryContext, Reply, SnapshotView, Timers};
+use crate::service::{Caller, Descriptor, Machine, QueryContext, Reply, SnapshotView, Timers, time_use};
 use crate::session::{Admission, Compatibility, Lookup, SessionTable};
 use crate::snapshot::SnapshotInfo;
 use crate::table::stream::{self, Destination};
 use crate::table::{ByteTable, Store};
 pub use config::ApplierConfig;
+pub use direct_read::{DirectRead, ExecutedReads};
 pub use effect::{ApplierCounters, Effect};
 pub use failure::{ApplyPanic, Halt};
 use failure::{Cause, Panic};
@@ -109,6 +111,8 @@ pub struct Applier {
     digest: Option<StateDigest>,
     /// Results of local reads that the caller has not taken yet. The node core limits their number.
     local_replies: Vec<LocalReply>,
+    /// Progress with direct reads that the caller has not taken yet.
+    executed_reads: Option<ExecutedReads>,
     counters: ApplierCounters,
     /// Where the tables of a restored snapshot are stored: in memory, on disk, or nowhere.
     tables: Destination,
@@ -156,6 +160,7 @@ impl Applier {
             replicated: Replicated::new(service, config.settings, config.format),
             digest: None,
             local_replies: Vec::new(),
+            executed_reads: None,
             counters: ApplierCounters::default(),
             tables: Destination::Memory,
             is_cold: false,
@@ -205,6 +210,9 @@ impl Applier {
     /// - If the work needs a snapshot store. The caller handles such work with [`Applier::freeze`]
     ///   and [`Applier::restore`].
     pub fn handle(&mut self, work: Work, send: &mut Transmit<'_>) -> Result<Effect, ApplyPanic> {
+        if let Work::Query(read) = &work {
+            self.executed_reads.get_or_insert_default().last = read.number;
+        }
         if !self.health.is_sound() && !matches!(work, Work::Reset) {
             assert!(!self.health.is_broken(), "an applier cannot go on after an error");
             if let (Work::LocalRead { id, .. }, Some(index)) = (work, self.halted()) {
@@ -223,9 +231,9 @@ impl Applier {
                 while !self.apply(&mut committed, send, &mut note)? {}
                 last
             }
-            Work::Query { ref request, ref body, .. } => {
+            Work::Query(ref read) => {
                 self.reply_writer.set_timing(work.timing());
-                self.answer_read(request, body, send)
+                self.answer_read(read, send)
             }
             Work::LocalRead { id, query } => self.read_locally(id, &query),
             Work::RetransmitReply { request } => {
@@ -376,7 +384,7 @@ impl Applier {
                         _ = catch(|| self.service().prefetch(&operation.body));
                     }
                 }
-                Work::Query { body, .. } | Work::LocalRead { query: LocalQuery::Request(body), .. } => {
+                Work::Query(DirectRead { body, .. }) | Work::LocalRead { query: LocalQuery::Request(body), .. } => {
                     _ = catch(|| self.service().prefetch(body));
                 }
                 _ => {}
@@ -735,19 +743,38 @@ impl Applier {
     /// A read that would be refused gets no reply, because a session caches refusals only for
     /// requests in the log. The client then retransmits the read to all nodes. The same happens if
     /// a new version of the service classifies the request as a write.
-    fn answer_read(&mut self, request: &RequestHead, body: &Bytes, send: &mut Transmit<'_>) -> Effect {
-        let (index, sessions) = (self.applied(), self.sessions());
-        if !sessions.may_read_directly(request) {
+    fn answer_read(&mut self, read: &DirectRead, send: &mut Transmit<'_>) -> Effect {
+        let DirectRead { request, body, .. } = read;
+        if !self.sessions().may_read_directly(request) {
             return self.answer_again(request, send);
         }
+        if guard!("read-before-due-timer", read.misses_deadline(self.replicated.next_due())) {
+            return self.postpone(read.clone());
+        }
+
+        let index = self.applied();
+        let sessions = self.sessions();
         let context = self.replicated.context(self.replicated.number(), sessions.time(), sessions.caller(request));
         let reply = self.reply_writer.new_reply();
-        query(self.replicated.service(), (index, &context), body, reply, &mut self.counters);
+        let ((), used_time) =
+            time_use::observe(|| query(self.replicated.service(), (index, &context), body, reply, &mut self.counters));
+        if guard!("read-with-stale-time", used_time && read.has_stale_time()) {
+            return self.postpone(read.clone());
+        }
+
         if !reply.needs_entry() {
             reply_writer::finish_reply(reply, &mut self.counters);
             self.reply_writer.send_reply(request, index, &mut self.counters, send);
         }
         self.count(Effect::Queried)
+    }
+
+    /// Returns a read to the node, which gets a new entry for it. Answering it with the leader's clock
+    /// instead could show a value as expired that comes back after a failover.
+    #[cold]
+    fn postpone(&mut self, read: DirectRead) -> Effect {
+        self.executed_reads.get_or_insert_default().postponed.push(read);
+        Effect::ReadPostponed
     }
 
     /// Executes a local read against the current state, and queues its result.
@@ -864,7 +891,10 @@ impl Applier {
 
     /// Takes back a job that has [run](Job::run), and answers its client.
     pub fn complete(&mut self, mut job: Box<Job>, send: &mut Transmit<'_>) {
-        job.answer(&mut self.reply_writer, &mut self.counters, send);
+        match job.take_postponed() {
+            Some(read) => _ = self.postpone(read),
+            None => job.answer(&mut self.reply_writer, &mut self.counters, send),
+        }
         if let Some(reply) = job.local_reply() {
             self.local_replies.push(reply);
         }
@@ -877,7 +907,10 @@ impl Applier {
         let Retired { ticket, cost, work, translated, started } = self.scheduler.pop();
         let step = if started.is_some() { Step::Retired } else { Step::Executed(ticket, cost) };
         match work {
-            Work::Query { .. } if started.is_some() => _ = self.count(Effect::Queried),
+            Work::Query(read) if started.is_some() => {
+                self.executed_reads.get_or_insert_default().last = read.number;
+                self.count(Effect::Queried);
+            }
             Work::LocalRead { .. } if started.is_some() => _ = self.count(Effect::ReadLocally),
             Work::Apply(operation) if self.health.is_sound() => {
                 self.execute(&operation, translated, started, send, &mut |_, _, _| true)?;
@@ -1053,6 +1086,17 @@ impl Applier {
     /// `None`. The caller passes them to [`Node::handle_digest`](crate::Node::handle_digest).
     pub fn take_digest(&mut self) -> Option<StateDigest> {
         self.digest.take()
+    }
+
+    /// The progress with direct reads that has not been [taken](Self::take_executed_reads) yet.
+    pub fn executed_reads(&self) -> Option<&ExecutedReads> {
+        self.executed_reads.as_ref()
+    }
+
+    /// Takes the progress with direct reads since the last call. After [`flush`](Self::flush), the driver
+    /// passes it to [`Node::handle_executed_reads`](crate::Node::handle_executed_reads).
+    pub fn take_executed_reads(&mut self) -> Option<ExecutedReads> {
+        self.executed_reads.take()
     }
 
     /// Whether [`take_local_replies`](Self::take_local_replies) has a result.

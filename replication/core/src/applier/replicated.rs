@@ -233,9 +233,8 @@ impl Replicated {
     /// Returns what the node needs to know about this state, such as when the next timer or session
     /// expiry is due.
     pub(super) fn apply_report(&mut self) -> ApplyReport {
-        let due = self.sessions.next_expiry().into_iter().chain(self.effects.timers.next()).min();
         ApplyReport {
-            due: due.unwrap_or(Instant::FAR_FUTURE),
+            due: self.next_due(),
             clock: self.clock,
             has_messages: self.unacknowledged.is_awaiting(),
             has_timers: !self.effects.timers.is_empty(),
@@ -245,6 +244,12 @@ impl Replicated {
             table_growth: 0,
             table_usage: 0,
         }
+    }
+
+    /// The log time at which the next timer fires or the next session expires.
+    pub(super) fn next_due(&mut self) -> Instant {
+        let due = self.sessions.next_expiry().into_iter().chain(self.effects.timers.next()).min();
+        due.unwrap_or(Instant::FAR_FUTURE)
     }
 
     /// Returns the context that the service gets when it executes an operation.

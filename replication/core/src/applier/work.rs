@@ -5,8 +5,9 @@ use std::time::Duration;
 use bytes::Bytes;
 use r2p2::Address;
 use r2p2::Instant;
-use r2p2::wire::{Items, Mark, Pull, Sack, Timing};
+use r2p2::wire::{Items, Pull, Sack, Timing};
 
+use super::DirectRead;
 use super::local::{LocalQuery, LocalReadId};
 use crate::id::{LogIndex, NodeId};
 use crate::log::entry::{Bundling, Entry, EntryKind, RequestHead};
@@ -249,19 +250,9 @@ pub enum Work {
         /// The client's selective acknowledgement, which lists the messages that it lacks.
         sack: Sack,
     },
-    /// Execute and answer a read that has no log entry of its own, on the present state.
-    Query {
-        /// All fields of the read request except its body.
-        request: RequestHead,
-        /// Body of the read.
-        body: Bytes,
-        /// Time at which the first packet of the read arrived, on the clock of this node.
-        received: Instant,
-        /// Congestion signal that the reply carries to the client, similar to an ECN mark. It says
-        /// whether the read had to wait in a persistent queue on this node, and how long that queue
-        /// is.
-        mark: Mark,
-    },
+    /// Execute and answer a direct read on the present state. The applier reports it with
+    /// [`Applier::take_executed_reads`](super::Applier::take_executed_reads).
+    Query(DirectRead),
     /// Execute a local read on the present state. Its result comes from
     /// [`Applier::take_local_replies`](super::Applier::take_local_replies), even if the service has
     /// panicked.
@@ -277,14 +268,7 @@ impl Work {
     /// Whether the work only sends packets to a client, and has no log entry. It may be dropped,
     /// because the client asks again.
     pub const fn is_optional(&self) -> bool {
-        matches!(
-            self,
-            Self::RetransmitReply { .. }
-                | Self::Pull { .. }
-                | Self::Query { .. }
-                | Self::Probe { .. }
-                | Self::Retransmit { .. }
-        )
+        matches!(self, Self::RetransmitReply { .. } | Self::Pull { .. } | Self::Probe { .. } | Self::Retransmit { .. })
     }
 
     /// Returns how long replies may stay buffered after this work has been executed, while the
@@ -300,7 +284,7 @@ impl Work {
     pub(super) fn timing(&self) -> Option<Timing> {
         match self {
             Self::Apply(committed) => committed.timing(),
-            Self::Query { received, mark, .. } => Some(Timing::of_response(*received, *mark)),
+            Self::Query(read) => Some(Timing::of_response(read.received, read.mark)),
             _ => None,
         }
     }

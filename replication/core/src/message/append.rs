@@ -4,7 +4,7 @@ use bytes::Bytes;
 use hovercraft_multicast::message::{AppendHead, Reader, Writer};
 
 use super::MessageError;
-use crate::id::{LogIndex, NodeId, Term};
+use crate::id::{LogIndex, Term};
 use crate::log::entry::{ENTRY_LEN, Entry};
 
 /// Entries to append after `prev` (protocol.md §5.4). All entries are of one term. If the term
@@ -26,27 +26,6 @@ pub struct Append {
     pub entries_term: Term,
     /// The entries.
     pub entries: AppendEntries,
-    /// The followers' read index requests that this Append answers. The read index for all of them
-    /// is the index of this Append's last entry, which the leader proposed after the requests
-    /// arrived (protocol.md §5.8). Empty if the Append has no entries, or if followers acknowledge
-    /// it to the aggregator because `arm` is not 0.
-    pub read_indexes: Vec<ReadIndex>,
-}
-
-/// Length of a [`ReadIndex`] in bytes.
-pub const READ_INDEX_LEN: usize = 2 + 4 + 8;
-
-/// Identifies a follower's request for a read index.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct ReadIndex {
-    /// The follower that has requested the read index.
-    pub node: NodeId,
-    /// Random id that the follower's process has drawn at its start. It is needed because a
-    /// restarted process numbers its read index requests from the start again.
-    pub process: u32,
-    /// Number of the read index request, ascending from 1. The reply also applies to all earlier
-    /// requests.
-    pub number: u64,
 }
 
 /// The entries of an Append.
@@ -85,9 +64,7 @@ impl Append {
     /// between nodes share.
     pub fn encoded_len(&self) -> usize {
         let item_len = |item: &AppendEntry| ENTRY_LEN + 1 + item.body.as_ref().map_or(0, Bytes::len);
-        super::APPEND_LEN
-            + self.entries.0.iter().map(item_len).sum::<usize>()
-            + READ_INDEX_LEN * self.read_indexes.len()
+        super::APPEND_LEN + self.entries.0.iter().map(item_len).sum::<usize>()
     }
 
     pub(super) fn emit(&self, to: &mut Writer) {
@@ -99,7 +76,6 @@ impl Append {
             arm: self.arm,
             entries_term: self.entries_term,
             count: self.entries.0.len() as u32,
-            read_indexes: self.read_indexes.len() as u8,
         };
         head.emit(to);
         for item in &self.entries.0 {
@@ -112,17 +88,11 @@ impl Append {
                 }
             }
         }
-        for reply in &self.read_indexes {
-            to.u16(reply.node.0);
-            to.u32(reply.process);
-            to.u64(reply.number);
-        }
     }
 
     /// Parses the fields after the envelope. `from` reads `message`, whose memory the result shares.
     pub(super) fn parse(message: &super::Source<'_>, from: &mut Reader<'_>) -> Result<Self, MessageError> {
-        let AppendHead { prev, prev_term, commit, persisted, arm, entries_term, count, read_indexes } =
-            AppendHead::parse(from)?;
+        let AppendHead { prev, prev_term, commit, persisted, arm, entries_term, count } = AppendHead::parse(from)?;
         let count = count as usize;
         if count > from.remaining() / (ENTRY_LEN + 1) {
             return Err(MessageError::Truncated);
@@ -137,11 +107,7 @@ impl Append {
             }
             entries.push(AppendEntry { entry, body });
         }
-        let mut replies = Vec::new();
-        for _ in 0..read_indexes {
-            replies.push(ReadIndex { node: NodeId(from.u16()?), process: from.u32()?, number: from.number()? });
-        }
         let entries = AppendEntries(entries);
-        Ok(Self { prev, prev_term, commit, persisted, arm, entries_term, entries, read_indexes: replies })
+        Ok(Self { prev, prev_term, commit, persisted, arm, entries_term, entries })
     }
 }

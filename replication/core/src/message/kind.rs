@@ -27,4 +27,6 @@ pub(super) const PROBED: u8 = 31;
 pub(super) const PEER_HELLO_ACK: u8 = 33;
 pub(super) const REPAIR_FETCH: u8 = 34;
 pub(super) const REPAIR_REPLY: u8 = 35;
+pub(super) const READ_ROUND: u8 = 36;
+pub(super) const READ_ACK: u8 = 37;
 pub(super) const DEAF: u8 = 40;

@@ -13,6 +13,7 @@ mod bodies;
 mod kind;
 mod located;
 pub mod pending_appends;
+mod read_index;
 mod repair;
 mod snapshot;
 
@@ -22,7 +23,7 @@ use bytes::Bytes;
 use r2p2::Instant;
 use r2p2::wire::Packet;
 
-pub use append::{Append, AppendEntries, AppendEntry, READ_INDEX_LEN, ReadIndex};
+pub use append::{Append, AppendEntries, AppendEntry};
 pub use bodies::{Bodies, Fetch, FetchItem, ForwardIds, ITEMS_MAX, PIECE_LEN, Piece};
 pub use hovercraft_multicast::message::{
     APPEND_LEN, AggCommit, AppendAck, Arm, ArmMember, Armed, ENVELOPE_LEN, Envelope, Figures, MessageError, NUMBER_MAX,
@@ -30,6 +31,7 @@ pub use hovercraft_multicast::message::{
 };
 use hovercraft_multicast::message::{Reader, Writer};
 pub use located::Located;
+pub use read_index::{ReadAck, ReadIndex, ReadQuery, ReadRound};
 pub use repair::{Holding, RepairFetch, RepairReply};
 pub use snapshot::{Behind, CHUNKS_MAX, Hold, Installed, SnapshotChunk, SnapshotFetch, SnapshotMissing};
 
@@ -53,6 +55,10 @@ pub enum Message {
     /// Tells a follower the leader's commit index. It is sent when there is no upcoming Append
     /// message to carry that index.
     CommitNotice(CommitNotice),
+    /// The leader asks for a confirmation of its term, or sends read indexes.
+    ReadRound(ReadRound),
+    /// A follower confirms the leader's term, or asks for a read index.
+    ReadAck(ReadAck),
     /// Request for a vote or a pre-vote.
     Vote(Vote),
     /// Reply to a Vote.
@@ -250,6 +256,8 @@ impl Message {
             Self::AppendAck(_) => "append_ack",
             Self::Heartbeat(_) => "heartbeat",
             Self::CommitNotice(_) => "commit_notice",
+            Self::ReadRound(_) => "read_round",
+            Self::ReadAck(_) => "read_ack",
             Self::Vote(vote) if vote.pre => "pre_vote",
             Self::Vote(_) => "vote",
             Self::VoteReply(_) => "vote_reply",
@@ -292,6 +300,8 @@ impl Message {
         let len = match self {
             Self::Append(append) => append.encoded_len(),
             Self::AppendAck(ack) => ack.encoded_len(),
+            Self::ReadRound(round) => round.encoded_len(),
+            Self::ReadAck(_) => ReadAck::LEN,
             _ => USUAL_LEN,
         };
         let mut to = Writer::behind(room, ENVELOPE_LEN + len);
@@ -306,6 +316,8 @@ impl Message {
                 to.u64(heartbeat.time.as_nanos());
             }
             Self::CommitNotice(notice) => to.u64(notice.commit),
+            Self::ReadRound(round) => round.emit(&mut to),
+            Self::ReadAck(ack) => ack.emit(&mut to),
             Self::Vote(vote) => {
                 to.u8(u8::from(vote.pre));
                 to.u8(u8::from(vote.transfer));
@@ -437,6 +449,8 @@ impl Message {
                 })
             }
             kind::COMMIT_NOTICE => Self::CommitNotice(CommitNotice { commit: from.number()? }),
+            kind::READ_ROUND => Self::ReadRound(ReadRound::parse(&mut from)?),
+            kind::READ_ACK => Self::ReadAck(ReadAck::parse(&mut from)?),
             kind::VOTE => Self::Vote(Vote {
                 pre: from.bool()?,
                 transfer: from.bool()?,
@@ -516,6 +530,8 @@ impl Message {
             Self::AppendAck(_) => kind::APPEND_ACK,
             Self::Heartbeat(_) => kind::HEARTBEAT,
             Self::CommitNotice(_) => kind::COMMIT_NOTICE,
+            Self::ReadRound(_) => kind::READ_ROUND,
+            Self::ReadAck(_) => kind::READ_ACK,
             Self::Vote(_) => kind::VOTE,
             Self::VoteReply(_) => kind::VOTE_REPLY,
             Self::TimeoutNow => kind::TIMEOUT_NOW,

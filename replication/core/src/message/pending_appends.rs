@@ -308,15 +308,6 @@ mod tests {
     fn append(prev: LogIndex, entries: usize) -> Append {
         let entry = AppendEntry { entry: Entry::term_start(), body: None };
         let entries = AppendEntries(vec![entry; entries]);
-        Append {
-            prev,
-            prev_term: 1,
-            commit: 0,
-            persisted: 0,
-            arm: 0,
-            entries_term: 1,
-            entries,
-            read_indexes: Vec::new(),
-        }
+        Append { prev, prev_term: 1, commit: 0, persisted: 0, arm: 0, entries_term: 1, entries }
     }
 }

@@ -73,7 +73,6 @@ fn an_append_with_an_index_but_no_term_before_it_is_refused() {
         arm: 0,
         entries_term: 1,
         entries: AppendEntries::default(),
-        read_indexes: Vec::new(),
     };
     let bytes = Bytes::from(Message::Append(append).emit(&envelope()));
     assert_eq!(Message::parse(&bytes), Err(MessageError::BadValue("previous term")));
@@ -193,15 +192,12 @@ fn any_message() -> impl Strategy<Value = Message> {
     let append =
         (1..NUMBER_MAX, 1..1000u64, number(), number(), any::<u64>(), prop::collection::vec(any_append_entry(), 0..5))
             .prop_map(|(prev, prev_term, commit, persisted, arm, entries)| {
-                let answer = |node| ReadIndex { node: NodeId(node), process: commit as u32, number: prev };
-                let answers = if entries.is_empty() { 0 } else { persisted % 3 };
                 Message::Append(Append {
-                    read_indexes: (1..=answers as u16).map(answer).collect(),
                     prev,
                     prev_term,
                     commit,
                     persisted,
-                    arm: if answers == 0 { arm } else { 0 },
+                    arm,
                     entries_term: prev_term + 1,
                     entries: AppendEntries(entries),
                 })
@@ -229,7 +225,6 @@ fn any_message() -> impl Strategy<Value = Message> {
                 disk_wait_us: if heartbeat { applied as u32 } else { 0 },
                 service_wait_us: if heartbeat { commit as u32 } else { 0 },
                 disk_size: (heartbeat && commit % 2 == 1).then_some(commit),
-                read_question: if is_direct { commit % 3 } else { 0 },
                 arrived: if heartbeat { applied } else { 0 },
                 reject,
             })
@@ -331,6 +326,20 @@ fn snapshot_messages() -> impl Strategy<Value = Message> {
         (0..100u16).prop_map(Message::Probe),
         any::<u16>().prop_map(Message::Probed),
         any::<u8>().prop_map(Message::Deaf),
+        (prop::option::of(1..NUMBER_MAX), number(), any::<u32>(), 0..4u16).prop_map(
+            |(round, commit, process, count)| {
+                let time = Instant::from_nanos(commit / 3);
+                let reply =
+                    |node| ReadIndex { node: NodeId(node), process, query: commit / 2, index: commit / 5, time };
+                Message::ReadRound(ReadRound { round, commit, replies: (0..count).map(reply).collect() })
+            }
+        ),
+        (prop::option::of(1..NUMBER_MAX), prop::option::of((1..NUMBER_MAX, any::<bool>()))).prop_map(
+            |(round, query)| {
+                let query = query.map(|(number, needs_entry)| ReadQuery { number, needs_entry });
+                Message::ReadAck(ReadAck { round, query })
+            }
+        ),
         repair_fetch().prop_map(Message::RepairFetch),
         (repair_fetch(), holding()).prop_map(|(fetch, holding)| Message::RepairReply(RepairReply { fetch, holding })),
         (any::<u64>(), any::<std::net::IpAddr>(), any::<bool>()).prop_map(|(proof, ip, has_group)| {

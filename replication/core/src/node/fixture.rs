@@ -16,7 +16,6 @@ use super::replica::{Duty, Replica};
 use super::requests::bodies::Bodies;
 use super::requests::execution::Execution;
 use super::requests::intake::Intake;
-use super::requests::reads::Reads;
 use super::roles::leader::Leader;
 use super::snapshots::Snapshots;
 use crate::applier::Work;
@@ -198,12 +197,7 @@ impl Parts {
 
     /// As the leader, sends everything that is new, and returns the messages.
     pub(super) fn replicate(&mut self, now: Instant, leader: &mut Leader) -> Vec<(To, Message)> {
-        leader.replicate(
-            0,
-            &self.peers,
-            &mut Reads::new(&self.config),
-            &mut Context::new(now, self.replica.raft(), &mut self.out),
-        );
+        leader.replicate(0, &self.peers, &mut Context::new(now, self.replica.raft(), &mut self.out));
         self.sent()
     }
 
@@ -305,16 +299,7 @@ pub(super) fn blanks(count: usize) -> Vec<AppendEntry> {
 /// An Append of term 1 that commits nothing.
 pub(super) fn append(prev: LogIndex, entries: Vec<AppendEntry>) -> Append {
     let entries = AppendEntries(entries);
-    Append {
-        prev,
-        prev_term: prev.min(1),
-        commit: 0,
-        persisted: 0,
-        arm: 0,
-        entries_term: 1,
-        entries,
-        read_indexes: Vec::new(),
-    }
+    Append { prev, prev_term: prev.min(1), commit: 0, persisted: 0, arm: 0, entries_term: 1, entries }
 }
 
 /// The request of a candidate with an empty log for a vote, or with `pre` for a pre-vote.

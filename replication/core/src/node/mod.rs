@@ -41,8 +41,9 @@
 //! - [`Output::Apply`] is work for an [`Applier`](crate::applier::Applier), which may run on
 //!   another thread. Entries are reported to [`Node::handle_applied`] and
 //!   [`Node::handle_apply_report`] after their replies have been sent, at once if the node
-//!   [awaits](Node::awaits_applied) them. Hashes of the state are reported to
-//!   [`Node::handle_digest`], and snapshots to [`Node::handle_snapshot_store`].
+//!   [awaits](Node::awaits_applied) them. Direct reads are reported to
+//!   [`Node::handle_executed_reads`], hashes of the state to [`Node::handle_digest`], and snapshots to
+//!   [`Node::handle_snapshot_store`].
 //! - [`Output::SnapshotStore`] is work for a [`SnapshotStore`](crate::snapshot::SnapshotStore) or
 //!   for the [`Journal`], which may be slow and must not block the network. It is reported
 //!   to [`Node::handle_snapshot_store`].
@@ -111,7 +112,9 @@ use r2p2::{Address, Instant};
 use self::admin::changes::{Change, Changes};
 use self::admin::report::Report;
 use self::context::context;
-use self::handlers::{commands, elections, messages, repairing, replication, snapshot_store, timeouts, unreplicated};
+use self::handlers::{
+    commands, direct_reads, elections, messages, repairing, replication, snapshot_store, timeouts, unreplicated,
+};
 use self::output::Outbox;
 use self::output::deadline::Deadline;
 use self::parts::Parts;
@@ -124,7 +127,7 @@ use crate::admin::{
     AdminCommand, AdminMessage, AdminReply, Applicant, Chunk, MembersReport, Query, RefusalReason, SnapshotsReport,
 };
 use crate::applier::digests::StateDigest;
-use crate::applier::{ApplyReport, Halt, LocalReadId};
+use crate::applier::{ApplyReport, ExecutedReads, Halt, LocalReadId};
 use crate::config::{Mode, NodeConfig, StaleStore};
 use crate::consensus::{Consensus, Role};
 use crate::id::{ClusterId, LogIndex, MemberId, NodeId};
@@ -525,6 +528,16 @@ impl Node {
         match self.state {
             State::Running => replication::handle_applied(&mut self.parts, at, index),
             State::Unreplicated | State::Repairing(_) => _ = self.parts.execution.handle_applied(at, index),
+        }
+    }
+
+    /// Handles a result of [`Applier::take_executed_reads`](crate::applier::Applier::take_executed_reads),
+    /// whose replies were sent at the time `at`.
+    ///
+    /// The report may wait for the next input, unless it [is urgent](ExecutedReads::is_urgent).
+    pub fn handle_executed_reads(&mut self, now: Instant, at: Instant, executed: ExecutedReads) {
+        if self.takes_routine_input(now) {
+            direct_reads::handle_executed(&mut self.parts, at, executed);
         }
     }
 

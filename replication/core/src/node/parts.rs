@@ -239,10 +239,10 @@ impl Parts {
         self.election.follow_role(before, context!(self));
         self.follower.reset();
         self.bodies.forget_missing();
-        self.reads.forget_questions();
+        self.reads.restart_queries();
         verify!(
-            self.follower.is_reset() && self.bodies.missing() == 0 && !self.reads.has_questions(),
-            "no statement of the last leader, and no question to it, outlasts its term"
+            self.follower.is_reset() && self.bodies.missing() == 0 && !self.reads.depends_on_leader(),
+            "no statement of the last leader, and no query to it, outlasts its term"
         );
         if let Some(leader) = self.leader.take() {
             self.time.step_down(now, before.0, leader.time(now));
@@ -414,7 +414,7 @@ impl Parts {
         self.intake.check(self.peers.cluster(), raft.settings())?;
         self.bodies.check()?;
         self.execution.check(raft)?;
-        self.reads.check(raft)?;
+        self.reads.check()?;
         self.snapshots.check(raft)?;
         self.transfer.check()?;
         self.time.check(raft)

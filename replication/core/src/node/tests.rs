@@ -171,16 +171,7 @@ fn the_journal_is_compacted_only_up_to_its_last_record() {
     // In the meantime the node has caught up by Appends. It learns of both before it settles.
     let item = || AppendEntry { entry: Entry::term_start(), body: None };
     let entries = AppendEntries((0..4).map(|_| item()).collect());
-    let append = Append {
-        prev: 3,
-        prev_term: 1,
-        commit: 0,
-        persisted: 0,
-        arm: 0,
-        entries_term: 2,
-        entries,
-        read_indexes: Vec::new(),
-    };
+    let append = Append { prev: 3, prev_term: 1, commit: 0, persisted: 0, arm: 0, entries_term: 2, entries };
     core.receive(2, 2, &Message::Append(append));
     core.node.handle_snapshot_store(core.now, held.remove(0));
     let batches = |core: &mut Core| -> Vec<Persist> {
@@ -469,16 +460,7 @@ impl Core {
         let item = || AppendEntry { entry: Entry::term_start(), body: None };
         let entries = AppendEntries(terms.iter().map(|_| item()).collect());
         let entries_term = terms.first().copied().unwrap_or(prev_term);
-        let append = Append {
-            prev,
-            prev_term,
-            commit: 0,
-            persisted: 0,
-            arm: 0,
-            entries_term,
-            entries,
-            read_indexes: Vec::new(),
-        };
+        let append = Append { prev, prev_term, commit: 0, persisted: 0, arm: 0, entries_term, entries };
         self.receive(from, term, &Message::Append(append));
         self.outputs();
     }

@@ -13,6 +13,7 @@ use super::audit::{self, Mistake};
 use super::codec::encode_event;
 use super::parallel::PartitionSet;
 use super::partition_tokens::PartitionTokens;
+use super::time_use;
 use super::timeline::Timeline;
 use super::timers::{MIGRATION_TIMER, SavedTimer, Timers, TooManyTimers};
 use super::wall_clock::{AgreedClock, UnixTime};
@@ -311,7 +312,15 @@ impl QueryContext {
     ///
     /// It stands still while the whole cluster is down. Idle time before that counts only while a
     /// timer is pending or a session is open. So set a timer for each deadline that matters.
-    pub const fn now(&self) -> Instant {
+    ///
+    /// # Cost in a read
+    /// Only log entries advance this time. A read that asks for it is therefore executed a second time,
+    /// after a new entry, which syncs the disks of a durable cluster. So ask only if the reply depends on
+    /// it, and on the thread that called `query`. The same holds for [`wall_clock`](Self::wall_clock) and
+    /// [`seed`](Self::seed).
+    #[inline]
+    pub fn now(&self) -> Instant {
+        time_use::record();
         self.now
     }
 
@@ -321,7 +330,7 @@ impl QueryContext {
     /// It is within 0.2 s of the median of the members' clocks, unless those clocks have jumped
     /// (protocol.md §3.6). Use it for dates. For durations, [`now`](Self::now) is more exact.
     pub fn wall_clock(&self) -> UnixTime {
-        self.clock.at(self.now)
+        self.clock.at(self.now())
     }
 
     /// Returns the mapping from the timestamps of log entries to the time of day on which the
@@ -346,7 +355,7 @@ impl QueryContext {
             Seed::OfCluster(_) if mutated!(SeedWithoutCluster) => mix(&[self.index, self.token_offset]),
             // A node that continues alone may execute entries that the lost majority had replaced.
             // Only their times tell those apart.
-            Seed::OfCluster(seed) => mix(&[seed, self.index, self.token_offset, self.now.as_nanos()]),
+            Seed::OfCluster(seed) => mix(&[seed, self.index, self.token_offset, self.now().as_nanos()]),
         };
         match self.partition {
             PartitionScope { ordinal: 0, .. } => of_service,

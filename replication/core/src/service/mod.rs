@@ -26,6 +26,8 @@ mod partition_tokens;
 mod reply;
 pub mod schema;
 pub(crate) mod table;
+#[doc(hidden)]
+pub mod time_use;
 mod timeline;
 mod timers;
 mod typed;

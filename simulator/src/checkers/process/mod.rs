@@ -15,7 +15,6 @@ mod rule;
 pub mod statements;
 pub mod witness;
 
-use bytes::Bytes;
 use hovercraft_core::applier::Work;
 use hovercraft_core::message::{Envelope, Message};
 use hovercraft_core::storage::Stored;
@@ -70,6 +69,8 @@ impl ProcessCheckers {
                 | "installed"
                 | "heartbeat"
                 | "commit_notice"
+                | "read_round"
+                | "read_ack"
                 | "agg_commit"
                 | "vote"
                 | "vote_reply"
@@ -111,11 +112,6 @@ impl ProcessCheckers {
             self.proposals.accepted(now, envelope, message);
         }
         self.witness.accepted(node, envelope, message)
-    }
-
-    /// Records the first packet of an Append for the node.
-    pub fn receives_append(&mut self, packet: &Bytes) {
-        self.reads.receives_append(packet);
     }
 
     /// Records that the node's write batches up to `number` are durable.
@@ -160,6 +156,7 @@ impl ProcessCheckers {
                 self.time.proposes(now, node, &record.entry)?;
                 self.proposals.proposes(now, node, index, &record.entry)?;
             }
+            self.reads.count_confirmations(now, node);
         }
         self.proposals.set_commanded(false);
         Ok(())

@@ -135,6 +135,7 @@ impl Statements {
             Message::Append(_)
                 | Message::Heartbeat(_)
                 | Message::CommitNotice(_)
+                | Message::ReadRound(_)
                 | Message::TimeoutNow
                 | Message::Behind(_)
                 | Message::Arm(_)
@@ -145,6 +146,7 @@ impl Statements {
             Message::Vote(vote) => !vote.pre,
             Message::VoteReply(reply) => !reply.reject,
             Message::AppendAck(ack) => ack.matched > 0,
+            Message::ReadAck(_) => true,
             _ => is_of_leader,
         };
         require(!(is_promise && self.was_passive && is_passive(node)), node, PASSIVE, sends)?;
@@ -167,6 +169,7 @@ impl Statements {
                 heartbeat.commit <= raft.commit() && (!is_present || heartbeat.last <= log.last())
             }
             Message::CommitNotice(notice) => notice.commit <= raft.commit(),
+            Message::ReadRound(round) => round.commit <= raft.commit(),
             Message::AppendAck(ack) => {
                 let has_epoch = ack.arm == 0 || !is_present || ack.epoch == raft.membership().epoch;
                 ack.commit <= raft.commit() && ack.applied <= node.applied() && has_epoch

@@ -40,8 +40,8 @@ const BRIEF_SEAL_DELAY: Duration = Duration::from_micros(500);
 const KINDS: &[&[&str]] = &[
     &["append"],
     &["append", "heartbeat"],
-    &["append_ack"],
-    &["heartbeat", "commit_notice", "agg_commit"],
+    &["append_ack", "read_ack"],
+    &["heartbeat", "commit_notice", "agg_commit", "read_round"],
     &["vote", "vote_reply", "timeout_now"],
     &["append", "append_ack"],
     &["fetch", "bodies", "forward_ids"],
@@ -92,7 +92,11 @@ impl Stragglers {
         let lacks_entries = world.leader().is_none_or(|leader| Party::Node(leader) != node) && rng.random_bool(0.4);
         let misses_commits = lacks_entries && id.number.is_multiple_of(2);
         if lacks_entries {
-            kinds = if misses_commits { vec![&"append", &"commit_notice", &"agg_commit"] } else { vec![&"append"] };
+            kinds = if misses_commits {
+                vec![&"append", &"commit_notice", &"read_round", &"agg_commit"]
+            } else {
+                vec![&"append"]
+            };
         }
         if lacks_entries && !misses_commits && rng.random_bool(0.4) {
             kinds.push(&"snapshot_chunk");

@@ -57,7 +57,7 @@ impl ClientOptions {
         // A client that gave up would hide a missing reply.
         config.client.timeout = Duration::from_secs(3600);
         config.client.direct_reads = self.direct_reads;
-        config.client.orders_lone_reads = true;
+        config.client.single_reads_to_group = true;
         config.client.bundle_max = self.bundle_max();
     }
 }

@@ -289,7 +289,9 @@ impl Options {
         // With the policy `Fixed`, every copy of a read is a direct one. But only an entry can
         // refuse a read that the version in force does not know (protocol.md §3.3).
         let hides_refusals = self.clients.policy == Some(Policy::Fixed) && self.upgrades();
-        config.client.policy = self.clients.policy.filter(|_| !self.has_frontend() && !hides_refusals);
+        // With `LoadBalanced`, durable followers ignore every copy of a read, even if their leader is deaf.
+        let needs_leader = self.clients.policy == Some(Policy::LoadBalanced) && self.disks.is_durable();
+        config.client.policy = self.clients.policy.filter(|_| !self.has_frontend() && !hides_refusals && !needs_leader);
 
         // The order matters, because later parts adjust what earlier ones have set.
         self.cluster.configure(&mut config);

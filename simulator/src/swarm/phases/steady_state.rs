@@ -139,7 +139,7 @@ impl<'a> SteadyStateCheck<'a> {
         }
         let before = elections(world);
         let start = (Meter::start(world), self.workload.operations.len(), setbacks(world, self.is_healthy));
-        // Nodes retransmit no question for a read index. So the check's reads release those that
+        // Nodes retransmit no query for a read index. So the check's reads release those that
         // still wait.
         let has_earlier_work = holds_direct_reads(world);
         // In mode `raft` a sessionless client does not find the leader, because it never sends
@@ -392,7 +392,7 @@ fn lose_retransmissions(world: &mut World) -> u64 {
         let is_update = header.extensions.session.is_some_and(|session| session.client != 0 && session.seq == 0);
         // A direct read that gets no reply becomes an ordered one, which has a first copy of its
         // own.
-        let is_direct = header.policy == Policy::Fixed;
+        let is_direct = matches!(header.policy, Policy::Fixed | Policy::LoadBalanced);
         let copy = (flight.to, is_direct, header.first, header.order);
         !header.extensions.admin && !is_update && !seen.entry((flight.from, header.rid)).or_default().insert(copy)
     })

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use hovercraft_core::applier::Applier;
 use hovercraft_core::reasons::KEY_REUSED;
-use hovercraft_core::service::{Descriptor, Effects, Machine, Metrics, Partitions, SnapshotView, Versions};
+use hovercraft_core::service::{Descriptor, Effects, Machine, Metrics, Partitions, SnapshotView, Versions, time_use};
 use hovercraft_core::table::{Summary, UNREADABLE};
 use hovercraft_core::{Class, ClientId, Context, QueryContext, Reply, SessionEnd};
 
@@ -100,7 +100,7 @@ impl Observed {
         }
         let next_timer = context.effects().timers.iter().next();
         let has_partitions = self.machine.partitions().is_some();
-        self.made.get_mut().push(Made { call, done, next_timer, has_partitions });
+        self.made.get_mut().push(Made { call, done, next_timer, has_partitions, used_time: false });
     }
 
     /// Checks that a `Service` refuses only requests that the version in force cannot decode, or
@@ -194,7 +194,8 @@ impl Machine for Observed {
     fn query(&self, request: &Bytes, context: &QueryContext, reply: &mut Reply) {
         let Some(log) = &self.log else { return self.machine.query(request, context, reply) };
         let call = Call { action: Action::Read(request.clone()), context: *context, reply_max: reply.remaining() };
-        reporting_panics(log, &call, || self.machine.query(request, context, reply));
+        let query = || reporting_panics(log, &call, || self.machine.query(request, context, reply));
+        let ((), used_time) = time_use::observe(query);
         let done = Done { answer: CallResult::of(reply), messages: Vec::new() };
         self.check_refusal(log, &call, &done);
         self.made.borrow_mut().push(Made {
@@ -202,6 +203,7 @@ impl Machine for Observed {
             done: done.clone(),
             next_timer: None,
             has_partitions: false,
+            used_time,
         });
         lock(log).read(&self.progress, call, done);
     }

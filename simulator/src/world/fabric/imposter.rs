@@ -241,7 +241,14 @@ fn for_node(
             "a damaged chunk of a snapshot"
         }
         21 if node.consensus().term() > 1
-            && matches!(message, Message::CommitNotice(_) | Message::Armed(_) | Message::AggCommit(_)) =>
+            && matches!(
+                message,
+                Message::CommitNotice(_)
+                    | Message::ReadRound(_)
+                    | Message::ReadAck(_)
+                    | Message::Armed(_)
+                    | Message::AggCommit(_)
+            ) =>
         {
             envelope.term = node.consensus().term() - 1;
             "an earlier term"
@@ -310,6 +317,8 @@ fn spoil(rng: &mut SmallRng, message: &mut Message, node: &Node) -> Option<()> {
         Message::Heartbeat(heartbeat) if pick < 2 => heartbeat.last = NUMBER_MAX,
         Message::Heartbeat(heartbeat) => heartbeat.commit = NUMBER_MAX,
         Message::CommitNotice(notice) => notice.commit = NUMBER_MAX,
+        Message::ReadRound(round) => round.commit = NUMBER_MAX,
+        Message::ReadAck(ack) => ack.round = Some(NUMBER_MAX),
         Message::Vote(vote) => {
             *[&mut vote.last, &mut vote.last_term, &mut vote.commit, &mut vote.commit_term][pick] = NUMBER_MAX;
         }

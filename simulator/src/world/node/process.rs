@@ -5,7 +5,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use hovercraft_core::applier::{
-    Applier, ApplyPanic, ApplyReport, Committed, Effect, LocalReply, RestoreError, SLICE, StateDigest, Work,
+    Applier, ApplyPanic, ApplyReport, Committed, DirectRead, Effect, ExecutedReads, LocalReply, RestoreError, SLICE,
+    StateDigest, Work,
 };
 use hovercraft_core::log::entry::Bundling;
 use hovercraft_core::node::{LocalRead, StopReason};
@@ -186,9 +187,6 @@ impl Process {
         if address.port() != PEER_PORT {
             self.node.handle_client_packet(now, arrived, via, from, packet);
             return Ok(());
-        }
-        if what == "append" {
-            self.checkers.iter_mut().for_each(|checkers| checkers.receives_append(packet));
         }
         let before = Knowledge::at(what, self.node.consensus());
         let deliver = |node: &mut Node| node.handle_peer_packet(now, from, packet);
@@ -450,8 +448,10 @@ impl Process {
         drained: &mut Drained,
     ) -> Result<bool, ApplyPanic> {
         let Self { node, applier, for_twin, twin, restored, owed_replies, .. } = self;
-        if let Work::Query { request, .. } = work {
-            drained.judge(checkers.read_directly(node, applier.applied(), request));
+        let mut misses_deadline = false;
+        if let Work::Query(read) = work {
+            drained.judge(checkers.read_directly(node, applier.applied(), &read.request));
+            misses_deadline = read.leader_time >= Some(applier.apply_report().due);
         }
         let (sent, earlier) = (RefCell::new(Vec::new()), for_twin.len());
         let send = &mut |to, packet| sent.borrow_mut().push((to, packet));
@@ -482,7 +482,8 @@ impl Process {
                 (*twin, *restored) = (None, None);
             }
             drained.judge(restored.as_mut().map_or(Ok(()), |copy| copy.follow(&work, effect, &packets, applier)));
-            if let Some(twin) = twin {
+            // Workers need not postpone a read for the timer of a partition that it does not use.
+            if let Some(twin) = twin.as_mut().filter(|_| !(misses_deadline && effect == Effect::ReadPostponed)) {
                 twin.expect(if is_pull { &[] } else { &packets });
                 for_twin.push((work, digest));
             }
@@ -579,9 +580,9 @@ impl Process {
         self.node.handle_storage_error(error);
     }
 
-    /// Returns whether the applier has executed entries of which the node does not know yet.
+    /// Returns whether the applier has executed entries or direct reads of which the node does not know yet.
     pub(super) fn owes_report(&self) -> bool {
-        self.applier.applied() > self.node.applied()
+        self.applier.applied() > self.node.applied() || self.applier.executed_reads().is_some()
     }
 
     /// Returns whether the node must be told about newly executed entries now, before its next
@@ -590,6 +591,7 @@ impl Process {
         self.owes_report()
             && (!self.reports_late
                 || self.node.awaits_applied()
+                || self.applier.executed_reads().is_some_and(ExecutedReads::is_urgent)
                 || self.applier.apply_report().is_urgent_after(&self.apply_report))
     }
 
@@ -611,7 +613,11 @@ impl Process {
         self.apply_report = self.applier.apply_report();
         self.node.handle_apply_report(self.apply_report);
         let first = self.node.consensus().log().first();
-        self.node.handle_applied_at(now, self.report_left.take().unwrap_or(now), self.applier.applied());
+        let at = self.report_left.take().unwrap_or(now);
+        self.node.handle_applied_at(now, at, self.applier.applied());
+        if let Some(reads) = self.applier.take_executed_reads() {
+            self.node.handle_executed_reads(now, at, reads);
+        }
         self.has_evicted |= self.node.consensus().log().first() > first;
     }
 
@@ -637,7 +643,7 @@ impl Process {
 fn is_from_bundle(work: &Work) -> bool {
     let request = match work {
         Work::Apply(committed) => &committed.entry.request,
-        Work::Query { request, .. } | Work::RetransmitReply { request } => request,
+        Work::Query(DirectRead { request, .. }) | Work::RetransmitReply { request } => request,
         _ => return false,
     };
     request.bundling != Bundling::Alone

@@ -93,6 +93,6 @@ impl ServiceThread {
 fn is_request(work: &Work, me: NodeId) -> bool {
     match work {
         Work::Apply(committed) => committed.operations().advance().is_some_and(|first| first.count_for(me) > 0),
-        other => matches!(other, Work::Query { .. }),
+        other => matches!(other, Work::Query(_)),
     }
 }

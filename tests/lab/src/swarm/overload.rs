@@ -165,7 +165,7 @@ impl Overload {
         if options.clients.bundles.is_some() {
             world.client.bundle_max = BUNDLE_MAX.into();
         }
-        world.client.orders_lone_reads = true;
+        world.client.single_reads_to_group = true;
         world.client.session_expiry = (has_log && self.clients <= 32).then_some(OWN_EXPIRY);
         if !mode.is_spread() {
             world.client.fan_out = Route::Sticky;

@@ -49,7 +49,13 @@ impl Witness {
     }
 
     /// Returns the hash for the reply to a read.
+    ///
+    /// Only some states ask for the time, because a direct read that does takes another path.
     pub(super) fn read(&self, context: &QueryContext) -> u64 {
+        if !self.hash.is_multiple_of(4) {
+            let inputs = [context.index(), context.version().into(), context.client().map_or(0, |client| client.0)];
+            return inputs.into_iter().fold(self.hash, |hash, input| scramble(hash ^ input));
+        }
         self.reminders.check(context);
         self.hash_after(0, context)
     }

@@ -7,7 +7,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use bytes::Bytes;
-use hovercraft_core::applier::{Applier, ApplierConfig, Committed, Part, Work};
+use hovercraft_core::applier::{Applier, ApplierConfig, Committed, DirectRead, Part, Work};
 use hovercraft_core::log::entry::{Bundling, Entry, EntryKind, RequestHead};
 use hovercraft_core::log::tick_entry::{SessionUpdate, TickEntry};
 use hovercraft_core::service::{
@@ -141,7 +141,16 @@ fn random_log(rng: &mut SmallRng, flaw: Option<Flaw>) -> Vec<Work> {
             6 => log.push(Work::RetransmitReply { request: head }),
             7 => log.push(Work::ReplyAt(index, client_address(1))),
             8..14 => {
-                log.push(Work::Query { request: head, body: body.clone(), received: time, mark: Default::default() })
+                let leader_time = rng.random_bool(0.5).then_some(Instant::ZERO);
+                let read = DirectRead {
+                    request: head,
+                    body: body.clone(),
+                    received: time,
+                    mark: Default::default(),
+                    number: index,
+                    leader_time,
+                };
+                log.push(Work::Query(read));
             }
             _ => {}
         }

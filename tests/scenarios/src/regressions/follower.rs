@@ -48,7 +48,6 @@ fn a_follower_with_a_slow_service_stops_accepting_entries() {
             arm: 0,
             entries_term: 1,
             entries: AppendEntries(entries),
-            read_indexes: Vec::new(),
         };
         prev += count;
         rid += 1;
@@ -100,7 +99,6 @@ fn a_late_copy_with_an_arm_id_does_not_change_where_acknowledgements_go() {
             arm,
             entries_term: 1,
             entries: AppendEntries(vec![AppendEntry { entry, body: None }]),
-            read_indexes: Vec::new(),
         }
     };
     for (rid, append) in (1..).zip([append(0, 7), append(1, 0), append(0, 7)]) {

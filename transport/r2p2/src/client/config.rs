@@ -91,10 +91,10 @@ pub struct ClientConfig {
     /// (protocol.md §5.8). Nodes that answer sooner get more reads. After a timeout the read goes
     /// to the group, and a node that does not answer at all gets no direct reads for 1 s.
     pub direct_reads: bool,
-    /// Exception to `direct_reads`: a read goes through the log if it is the only operation in
-    /// flight and the servers have signalled no queueing for 1 s. In that case the log answers it
-    /// in fewer steps than a single node would.
-    pub orders_lone_reads: bool,
+    /// Exception to `direct_reads`: a read goes to the group if it is the only operation in flight and
+    /// the servers have signalled no queueing for 1 s. The nodes then choose the shortest path: the log
+    /// in memory, and a direct read at the leader if the log would need a sync.
+    pub single_reads_to_group: bool,
     /// Only with sessions: limit on the operations that share one request, a bundle (1 to
     /// [`BUNDLE_MAX`]). More than 1 requires servers that support bundles (protocol.md §3.8).
     pub bundle_max: usize,
@@ -197,7 +197,7 @@ impl Default for ClientConfig {
             nodes: Vec::new(),
             fan_out: Route::Group,
             direct_reads: false,
-            orders_lone_reads: false,
+            single_reads_to_group: false,
             bundle_max: 1,
             policy: None,
             retransmit_initial: Duration::from_millis(20),

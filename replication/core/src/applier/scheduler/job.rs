@@ -8,12 +8,12 @@ use bytes::Bytes;
 use crate::applier::failure::{Cause, Panic};
 use crate::applier::replicated::Replicated;
 use crate::applier::reply_writer::{self, Origin, ReplyWriter, Response};
-use crate::applier::{ApplierCounters, LocalReadId, LocalReply, Transmit};
+use crate::applier::{ApplierCounters, DirectRead, LocalReadId, LocalReply, Transmit};
 use crate::id::LogIndex;
 use crate::log::entry::RequestHead;
 use crate::panics::catch;
 use crate::service::table::{Meter, scope};
-use crate::service::{Access, Class, Context, Effects, Loan, PartitionSet, Partitions, QueryContext, Reply};
+use crate::service::{Access, Class, Context, Effects, Loan, PartitionSet, Partitions, QueryContext, Reply, time_use};
 
 /// Maximum capacity in bytes of a reply buffer that is kept for reuse by another job.
 const SPARE_REPLY_MAX: usize = 4096;
@@ -31,6 +31,8 @@ pub struct Job {
     effects: Effects,
     /// Message of the service's panic.
     panic: Option<String>,
+    /// Whether the service has asked for the time.
+    used_time: bool,
     /// Bytes of changes that the request has added to tables.
     table_growth: u64,
     /// Counts the tables that a write changes. `None` for a read.
@@ -54,9 +56,8 @@ pub(super) struct Task {
     /// The request to reply to, and the header metadata (cluster, epoch, timing) for the response;
     /// `None` if another node replies.
     pub(super) answer_to: Option<(RequestHead, Origin)>,
-    /// Whether the request is a direct read: one that a single node answers without adding an entry
-    /// to the log.
-    pub(super) is_direct: bool,
+    /// The request, if it is a direct read.
+    pub(super) direct_read: Option<DirectRead>,
     /// The id of the request, if it is a local read.
     pub(super) local_read: Option<LocalReadId>,
 }
@@ -66,7 +67,15 @@ impl Job {
     pub(super) fn new(task: Task, reply_max: usize, spare: Option<Box<Self>>) -> Box<Self> {
         let (effects, panic) = Default::default();
         let Some(mut job) = spare else {
-            return Box::new(Self { task, reply: Reply::new(reply_max), effects, panic, table_growth: 0, meter: None });
+            return Box::new(Self {
+                task,
+                reply: Reply::new(reply_max),
+                effects,
+                panic,
+                used_time: false,
+                table_growth: 0,
+                meter: None,
+            });
         };
         job.reply.set_limit(reply_max);
         (job.task, job.effects, job.panic) = (task, effects, panic);
@@ -80,7 +89,8 @@ impl Job {
         let loan = self.task.loan.as_mut().expect("a job runs once");
         let _metered = self.meter.as_ref().map(Meter::enter);
         let growth = scope::growth();
-        self.panic = catch(|| loan.execute(class, &mut context, &self.task.body, &mut self.reply)).err();
+        let execute = || catch(|| loan.execute(class, &mut context, &self.task.body, &mut self.reply)).err();
+        (self.panic, self.used_time) = time_use::observe(execute);
         self.table_growth = scope::growth() - growth;
         if class == Class::Read {
             // Freeing a view may take long, so the worker does it.
@@ -130,6 +140,11 @@ impl Job {
         }
     }
 
+    /// Returns the request if it is a direct read that has seen a stale time, and so must get no reply.
+    pub(in crate::applier) fn take_postponed(&mut self) -> Option<DirectRead> {
+        self.task.direct_read.take_if(|read| self.used_time && read.has_stale_time())
+    }
+
     /// Sends the reply to this job's executed request, if this node was chosen to answer the
     /// client. Nothing is sent for a write that has panicked. Nothing is sent either for a read
     /// that bypassed the log, if its result shows that it must go through the log.
@@ -145,7 +160,7 @@ impl Job {
         {
             reply_writer::fail_read(index, &message, &mut self.reply, counters);
         }
-        if self.task.is_direct && self.reply.needs_entry() {
+        if self.task.direct_read.is_some() && self.reply.needs_entry() {
             return;
         }
         reply_writer::finish_reply(&mut self.reply, counters);
@@ -186,6 +201,7 @@ impl Job {
     /// small enough for the job to be kept for reuse.
     pub(super) fn clear(&mut self) -> bool {
         self.task.body = Bytes::new();
+        self.task.direct_read = None;
         self.reply.clear();
         self.reply.capacity() <= SPARE_REPLY_MAX
     }

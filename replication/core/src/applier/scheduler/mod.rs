@@ -394,15 +394,16 @@ impl Scheduler {
         if !lender.health.is_sound() {
             return None;
         }
+        let expiry = lender.sessions.next_expiry().unwrap_or(Instant::FAR_FUTURE).min(self.expiry_of_new);
         let committed = match work {
             Work::Apply(committed) => committed,
-            Work::Query { .. } | Work::LocalRead { query: LocalQuery::Request(_), .. } => {
+            Work::Query(read) if read.misses_deadline(expiry) => return None,
+            Work::Query(_) | Work::LocalRead { query: LocalQuery::Request(_), .. } => {
                 return self.plan_request(lender.service, work);
             }
             Work::RetransmitReply { .. } | Work::Probe { .. } | Work::Retransmit { .. } => return Some(Plan::default()),
             _ => return None,
         };
-        let expiry = lender.sessions.next_expiry().unwrap_or(Instant::FAR_FUTURE).min(self.expiry_of_new);
         let may_expire = guard!("job-overtakes-expiry", self.last.1.max(committed.entry.time) >= expiry)
             && !mutated!(ExpiryOvertaken);
         if may_expire || lender.health.skips(committed.index) {
@@ -572,7 +573,12 @@ impl Scheduler {
                 let request = &committed.entry.request;
                 request.session.is_none_or(|session| lender.sessions.would_admit(session, request.key))
             }
-            Work::Query { request, .. } => lender.sessions.may_read_directly(request),
+            Work::Query(read) => {
+                // In its turn, a read that misses a deadline is postponed.
+                let timers = slot.claim.partitions().iter().filter_map(|number| lender.service.next_timer(number));
+                let due = timers.chain(lender.service.next_timer_across()).min();
+                lender.sessions.may_read_directly(&read.request) && !due.is_some_and(|due| read.misses_deadline(due))
+            }
             Work::LocalRead { query: LocalQuery::Request(_), .. } => true,
             _ => false,
         };
@@ -638,7 +644,7 @@ impl Scheduler {
             context: QueryContext { caller, ..QueryContext::at(slot.number).with_time(time) },
             index,
             answer_to: request.is_answered.then_some((head, lender.origin.with_timing(slot.work.timing()))),
-            is_direct: matches!(slot.work, Work::Query { .. }),
+            direct_read: if let Work::Query(read) = &slot.work { Some(read.clone()) } else { None },
             local_read,
         };
         let job = Job::new(task, lender.reply_max, self.spare.pop());

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use r2p2::{Address, Instant};
 
 use super::Job;
-use crate::applier::{Committed, LocalQuery, Work};
+use crate::applier::{Committed, DirectRead, LocalQuery, Work};
 use crate::id::{LogIndex, NodeId};
 use crate::log::entry::{EntryKind, RequestHead};
 use crate::service::{Class, PartitionSet};
@@ -99,7 +99,7 @@ impl<'a> Request<'a> {
     #[inline]
     pub(super) fn of(work: &'a Work, me: NodeId) -> Option<Self> {
         match work {
-            Work::Query { request, body, .. } => {
+            Work::Query(DirectRead { request, body, .. }) => {
                 Some(Self { head: request, body, class: Class::Read, is_answered: true })
             }
             Work::LocalRead { query: LocalQuery::Request(body), .. } => {

@@ -178,12 +178,14 @@ fn a_direct_read_cannot_borrow_the_session_of_another_key() {
     for (key, status, seen) in [(2, None, &[1][..]), (3, Some(ReplyStatus::Expired), &[])] {
         let (entry, body) = group.request(1, Some((1, 1, 1)), "read client");
         let (work, mut packets) = (
-            Work::Query {
+            Work::Query(DirectRead {
                 request: RequestHead { key, ..entry.request },
                 body,
                 received: Instant::ZERO,
                 mark: Default::default(),
-            },
+                number: 1,
+                leader_time: None,
+            }),
             Vec::new(),
         );
         group.nodes[0].handle(work, &mut |to, packet| packets.push(receive(1, to, &packet))).unwrap();

@@ -9,7 +9,8 @@ use crate::applier::Work;
 use crate::consensus::Consensus;
 use crate::id::{LogIndex, MemberId};
 use crate::log::LogRecord;
-use crate::log::entry::EntryKind;
+use crate::log::entry::{Entry, EntryKind};
+use crate::message::AppendEntry;
 use crate::node::admin::changes::{Change, Changes};
 use crate::node::context::context;
 use crate::node::output::CommandError;
@@ -63,6 +64,22 @@ pub(crate) fn carry_out(parts: &mut Parts, change: Change) -> Result<Option<Memb
 /// the next tick.
 pub(super) fn try_change(parts: &mut Parts, decide: impl FnOnce(Changes<'_>) -> Result<Change, CommandError>) {
     _ = decide(parts.changes()).and_then(|change| carry_out(parts, change));
+}
+
+/// Proposes an entry that carries only the time, for direct reads or as the index of a snapshot. Returns
+/// whether Raft has accepted it.
+pub(super) fn propose_empty_entry(parts: &mut Parts) -> bool {
+    let Some(leader) = &parts.leader else { return false };
+    if !leader.may_propose_entry(parts.now, &parts.replica, parts.execution.applied()) {
+        return false;
+    }
+    // The entry would advance the log time, and fire timers with tokens of the former timeline.
+    if !parts.peers.has_own_settings(parts.replica.raft()) {
+        return false;
+    }
+
+    let entry = Entry { time: leader.time(parts.now), ..Entry::term_start() };
+    parts.propose(vec![AppendEntry { entry, body: None }])
 }
 
 /// On the leader, proposes the log entries that do not come from clients. These are the cluster's

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use r2p2::server::Via;
 
 use super::replication::{self, accepts_leader, retry_pending_appends};
-use super::{elections, snapshot_store};
+use super::{commands, direct_reads, elections, snapshot_store};
 use crate::id::{MemberId, Term};
 use crate::log::entry::RequestHead;
 use crate::message::{AppendAck, Behind, Bodies, Heartbeat, Message, RepairFetch};
@@ -22,11 +22,13 @@ pub(crate) fn handle(parts: &mut Parts, from: MemberId, term: Term, message: Mes
     match message {
         Message::Append(append) => replication::handle_append(parts, from, term, append),
         Message::AppendAck(ack) => replication::handle_ack(parts, from, term, &ack),
+        Message::ReadRound(round) => direct_reads::handle_round(parts, from, term, &round),
+        Message::ReadAck(ack) => direct_reads::handle_ack(parts, from, term, &ack),
         other => handle_rare(parts, from, term, other),
     }
 }
 
-/// Handles all messages other than Append and AppendAck, which are the hot path of a write.
+/// Handles the messages that are not on the hot path of a write or a direct read.
 #[inline(never)]
 fn handle_rare(parts: &mut Parts, from: MemberId, term: Term, message: Message) {
     parts.unsettle();
@@ -91,7 +93,7 @@ pub(super) fn handle_transfer(parts: &mut Parts, from: MemberId, message: Messag
     match message {
         Message::SnapshotFetch(fetch) => {
             if parts.snapshots.needs_entry(&fetch, cx.raft, execution) {
-                replication::propose_read_index(parts);
+                commands::propose_empty_entry(parts);
             }
             parts.snapshots.handle_fetch(from, &fetch, &parts.execution, context!(parts));
         }

@@ -9,12 +9,14 @@
 //! | [`timeouts`] | timers, and the work of each tick |
 //! | [`snapshot_store`] | snapshots, reads from the journal, and hashes of the state |
 //! | [`replication`] | **the path of every operation,** from its request to its execution |
+//! | [`direct_reads`] | reads without a log entry |
 //! | [`commands`] | changes of members, settings and leader |
 //! | [`elections`] | suspicion of the leader, and votes |
 //!
 //! A module calls only those below it.
 
 pub(super) mod commands;
+pub(super) mod direct_reads;
 pub(super) mod elections;
 pub(super) mod messages;
 pub(super) mod repairing;

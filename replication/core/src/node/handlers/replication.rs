@@ -13,17 +13,14 @@
 
 use r2p2::Instant;
 use r2p2::server::Via;
-use r2p2::wire::Mark;
 
-use super::commands;
+use super::{commands, direct_reads};
 use crate::id::{LogIndex, MemberId, Term};
-use crate::log::entry::Entry;
-use crate::message::{AggCommit, Append, AppendAck, AppendEntry};
+use crate::message::{AggCommit, Append, AppendAck};
 use crate::node::context::context;
 use crate::node::parts::Parts;
 use crate::node::requests::bodies::Queued;
 use crate::node::requests::intake::{Admission, ClientRequest, Incoming, Intake};
-use crate::node::requests::reads::{self, ReadIndexNeed};
 use crate::node::roles::follower::Follower;
 use crate::node::roles::leader::Leader;
 
@@ -32,7 +29,7 @@ use crate::node::roles::leader::Leader;
 pub(crate) fn handle_incoming(parts: &mut Parts, incoming: &mut Incoming) -> bool {
     match incoming {
         Incoming::Request(via, request) => return handle_request(parts, *via, request),
-        Incoming::DirectRead(request) => take_direct_read(parts, request),
+        Incoming::DirectRead(request) => direct_reads::admit(parts, request),
         Incoming::SessionUpdate { via, head, body } => {
             parts.time.take_update(*via, *head, std::mem::take(body), context!(parts));
             if parts.leader.is_some() {
@@ -55,7 +52,7 @@ fn handle_request(parts: &mut Parts, via: Via, request: &mut ClientRequest) -> b
     {
         parts.out.counters_mut().requests_duplicate += 1;
         if parts.now < request.arrival.deadline && parts.intake.answer_again(request, index, context!(parts)) {
-            take_direct_read(parts, request);
+            direct_reads::admit(parts, request);
         }
         false
     } else {
@@ -88,40 +85,29 @@ pub(super) fn enqueue(parts: &mut Parts, queued: Option<Queued>, is_by_forward_i
     }
 }
 
-/// Accepts a read that this node answers without a log entry. Computes the congestion signal for
-/// its reply from this node's backlog of requests to execute.
-fn take_direct_read(parts: &mut Parts, request: &mut ClientRequest) {
-    let has_passed = parts.leader.as_ref().is_some_and(|leader| leader.pending() > 0);
-    let mark = parts.execution.backlog_mut().mark(parts.now, &request.head, request.arrival.queued, has_passed);
-    parts.out.counters_mut().requests_marked += u64::from(mark != Mark::NONE);
-    let capacity = parts.execution.backlog_mut().capacity(reads::WORK_MAX);
-    parts.reads.take(request, mark, parts.execution.applied(), capacity, &mut parts.out);
-}
-
 /// Acts on all inputs that the node has received since the last call, as one batch. Returns whether
 /// the node has just entered a steady state, in which later calls may skip the checks for
 /// infrequent work.
 pub(crate) fn settle(parts: &mut Parts) -> bool {
-    let (is_checked, before) = (parts.steady.is_none(), parts.raft().log().last());
+    let is_checked = parts.steady.is_none();
     if is_checked {
         do_rare_work(parts);
     }
     if parts.leader.is_some() {
-        lead(parts, before)
+        lead(parts);
     } else {
-        acknowledge(parts)
+        acknowledge(parts);
+        direct_reads::follow(parts);
     }
-    let displaced = parts.out.counters().direct_reads_displaced;
     let cx = context!(parts);
     if parts.snapshots.permits_execution(&parts.execution, cx.out) {
         let limit = parts.snapshots.update_execution_limit(parts.execution.applied());
         parts.execution.dispatch(limit, parts.snapshots.restorable(), &mut parts.bodies, cx);
     }
-    let reads = if parts.execution.is_verified() { parts.reads.dispatch(parts.execution.dispatched(), cx) } else { 0 };
+    let reads =
+        if parts.execution.is_verified() { parts.reads.dispatch(parts.execution.dispatched(), cx.out) } else { 0 };
     parts.execution.end_round(cx.now, reads);
     parts.snapshots.advance(&parts.execution, &parts.bodies, cx);
-    // A direct read needs a new read index if another leader has replaced the entry at its index.
-    parts.is_unsettled |= parts.out.counters().direct_reads_displaced > displaced;
     persist(parts);
     parts.is_unsettled |= parts.log_reader.read_if_wished(&mut parts.replica, &mut parts.out);
     parts.observe_load(parts.leader.as_ref().map(Leader::pending));
@@ -167,15 +153,13 @@ fn is_steady(parts: &Parts) -> bool {
 }
 
 /// Does the leader's work for a batch of inputs: proposes the waiting requests and sends Appends.
-/// `before` is the last index of the log when the last input arrived.
-fn lead(parts: &mut Parts, before: LogIndex) {
+fn lead(parts: &mut Parts) {
+    // The read index is chosen first, so that reads do not wait for the writes of this batch.
+    direct_reads::query_as_leader(parts);
     order(parts);
-    let need = parts.reads.need(before, parts.raft());
-    if need == ReadIndexNeed::Ready || need == ReadIndexNeed::Entry && propose_read_index(parts) {
-        parts.reads.assign_read_indexes(parts.replica.raft());
-    }
+    direct_reads::lead(parts);
     while let Some(leader) = &mut parts.leader {
-        leader.replicate(parts.execution.applied(), &parts.peers, &mut parts.reads, context!(parts));
+        leader.replicate(parts.execution.applied(), &parts.peers, context!(parts));
         // Ordering and replication adapt the bounds of the queues, so stalled requests may fit now.
         let sent = parts.raft().log().last();
         order(parts);
@@ -210,31 +194,11 @@ fn order(parts: &mut Parts) {
     }
 }
 
-/// Proposes an empty log entry, only to obtain a new log index. That index serves as the read index
-/// of reads that bypass the log, or as the index of a snapshot. Returns whether Raft has accepted
-/// the entry.
-pub(super) fn propose_read_index(parts: &mut Parts) -> bool {
-    let may_propose = |leader: &&Leader| leader.may_propose_entry(parts.now, &parts.replica, parts.execution.applied());
-    let Some(leader) = parts.leader.as_ref().filter(may_propose) else { return false };
-    // The entry would advance the log time, and fire timers with tokens of the former timeline.
-    if !parts.peers.has_own_settings(parts.replica.raft()) {
-        return false;
-    }
-
-    let entry = Entry { time: leader.time(parts.now), ..Entry::term_start() };
-    let is_taken = parts.propose(vec![AppendEntry { entry, body: None }]);
-    if is_taken {
-        parts.reads.note_proposed(parts.replica.raft().log().last(), &mut parts.out);
-    }
-    is_taken
-}
-
 /// Handles the Append of the member `from`, who leads `term`.
-pub(super) fn handle_append(parts: &mut Parts, from: MemberId, term: Term, mut append: Append) {
+pub(super) fn handle_append(parts: &mut Parts, from: MemberId, term: Term, append: Append) {
     if Follower::admits(term, &append, &mut parts.out) && accepts_leader(parts, from, term) {
         let is_full = |follower: &Follower| follower.is_full(parts.replica.raft(), &parts.execution);
         parts.follower.note_arrival(&append, is_full);
-        parts.reads.handle_read_indexes(&mut append, &mut parts.out);
         take_append(parts, from, append);
         if parts.follower.has_pending() || parts.bodies.missing() > 0 {
             retry_pending_appends(parts);
@@ -296,16 +260,11 @@ fn take_append(parts: &mut Parts, from: MemberId, append: Append) -> bool {
 }
 
 /// Sends the leader the acknowledgement that is due, which covers all datagrams since the previous
-/// one. A pending request for a read index also makes an acknowledgement due.
+/// one.
 fn acknowledge(parts: &mut Parts) {
     let cx = context!(parts);
-    let read_question = parts.reads.ask(cx);
-    if read_question != 0 {
-        parts.follower.owe_ack();
-    }
     let Some(gaps) = parts.follower.take_due(&parts.peers, cx) else { return };
-    let mut ack =
-        AppendAck { read_question, ..parts.follower.make_ack(&parts.replica, &parts.execution, &parts.time, cx) };
+    let mut ack = parts.follower.make_ack(&parts.replica, &parts.execution, &parts.time, cx);
     if ack.heartbeat {
         parts.load.state_waits(&mut ack);
         ack.disk_size = parts.intake.quota().disk_size();
@@ -356,9 +315,6 @@ pub(super) fn handle_ack(parts: &mut Parts, from: MemberId, term: Term, ack: &Ap
     let Some(leader) = parts.leader.as_mut().filter(|_| term == ours) else { return };
     let in_step = leader.followers().in_step();
     let Some(counted) = leader.note_ack(from, ack, context!(parts)) else { return };
-    if ack.read_question != 0 {
-        parts.reads.handle_question(from.node(), parts.peers.process_of(from).1, ack.read_question);
-    }
     parts.step(|raft| raft.step_ack(from, term, &counted));
     if ack.reject.is_none() {
         parts.replica.confirm(from, ack.matched);
@@ -377,7 +333,7 @@ pub(super) fn handle_ack(parts: &mut Parts, from: MemberId, term: Term, ack: &Ap
 /// Whether this leader has requests or reads that wait for a log entry. They may be held up by the
 /// limit on unapplied entries, or by the limit on the replies that one node may owe.
 fn waits_for_room(parts: &Parts) -> bool {
-    parts.leader.as_ref().is_some_and(|leader| leader.pending() > 0 || parts.reads.need_entry())
+    parts.leader.as_ref().is_some_and(|leader| leader.pending() > 0 || leader.read_indexes().awaits_entry(parts.raft()))
 }
 
 /// Handles an AggCommit, the message in which the aggregator merges the members' acknowledgements.

@@ -29,11 +29,12 @@ pub(crate) fn next_of_operations(parts: &Parts, deadline: Deadline) -> Deadline 
     let Some(leader) = &parts.leader else {
         return deadline
             .or(parts.follower.report_at(), "report applied entries")
-            .or(parts.reads.next_question(parts.now, parts.raft()), "ask for a read index");
+            .or(parts.reads.next_query(parts.now, parts.raft()), "ask for a read index");
     };
     let aggregator_due = parts.out.aggregator().and_then(|_| leader.aggregator_due(parts.raft()));
     deadline
         .or(leader.followers().next_retransmission(), "retransmit an unacknowledged Append")
+        .or(leader.read_indexes().next_round(), "confirm the term for reads")
         .or(aggregator_due, "arm the aggregator, or continue without it")
 }
 
@@ -93,7 +94,7 @@ fn tick(parts: &mut Parts) {
     }
     parts.advance();
     parts.bodies.expire(now, parts.leader.is_some(), &mut parts.out);
-    parts.reads.tick(now, parts.execution.applied());
+    parts.reads.tick(now);
     if parts.leader.is_some() {
         tick_as_leader(parts);
     } else {

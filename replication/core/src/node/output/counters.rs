@@ -16,14 +16,15 @@ r2p2::counters! {
     requests_answered_from_cache,
     /// Retransmitted reads that had already been executed, and were given another log entry.
     reads_ordered_again,
-    /// Reads that a client has sent to this node alone, to be answered without a log entry.
+    /// Direct reads that this node has accepted. They are answered without a log entry of their own.
     direct_reads_received,
-    /// Direct reads (reads that one node answers without a log entry) dropped because too many were
-    /// waiting.
+    /// Direct reads dropped because too many were waiting.
     direct_reads_dropped_full,
-    /// Reads that had to ask for a new Raft read index, because a different leader's entry turned
-    /// up at their first read index.
-    direct_reads_displaced,
+    /// Direct reads ignored because this node's data directory has been rolled back.
+    direct_reads_ignored_stale_store,
+    /// Direct reads that had to wait for a new entry, because the service asked for the time, or a timer
+    /// or session expiry was due.
+    direct_reads_postponed,
     /// Local reads that the node's own process has made, including those for the service's metrics.
     local_reads_received,
     /// Local reads refused because the replica was catching up, halted, diverged or under repair.
@@ -34,14 +35,15 @@ r2p2::counters! {
     local_reads_refused_timeout,
     /// Local reads refused because of their request, or a position of another cluster.
     local_reads_refused_invalid,
-    /// Requests for a read index that this node has sent to the leader. Each covers all direct
-    /// reads (reads without a log entry) that arrived since the previous request.
+    /// Queries for a read index. Each covers all direct reads that arrived since the previous one.
     read_indexes_requested,
-    /// Read index replies from the leader that were ignored, because they answer a request that
-    /// this node sent before it restarted.
+    /// Read indexes that were ignored, because this node asked for them before it restarted.
     read_indexes_outdated,
-    /// Empty entries that this node proposed as leader, only to provide a read index for reads that
-    /// have no log entry of their own.
+    /// Queries for a read index that this leader dropped, because too many were waiting for a quorum.
+    read_queries_dropped_full,
+    /// Rounds in which this leader asked the followers to confirm its term for direct reads.
+    read_rounds_started,
+    /// Empty entries that this leader proposed to give postponed direct reads the current time.
     entries_proposed_for_reads,
     /// Requests refused because they exceed the maximum request length.
     requests_refused_too_long,

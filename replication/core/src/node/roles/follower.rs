@@ -518,7 +518,7 @@ impl Follower {
     /// Records `commit`, a commit index that was announced without entries. Commits up to the
     /// highest index announced in this term, but only as far as this log is known to match the
     /// leader's. The rest is committed when the missing entries arrive.
-    fn take_notice(&mut self, commit: LogIndex, replica: &mut Replica) {
+    pub(crate) fn take_notice(&mut self, commit: LogIndex, replica: &mut Replica) {
         self.term.notice = self.term.notice.max(commit);
         replica.commit_by_notice(self.term.notice);
     }
@@ -680,19 +680,12 @@ impl Follower {
         (self.term.heartbeat_ack_due, self.term.heard_group) = (false, false);
         // The reply to a heartbeat always goes to the leader too, because nothing else tells it
         // that this node lives.
-        let is_direct = ack.heartbeat || ack.arrived > 0 || ack.read_question != 0;
+        let is_direct = ack.heartbeat || ack.arrived > 0;
         if !self.acknowledge_folded(&ack, is_direct, peers, cx) || is_direct {
             cx.send(leader.node(), &Message::AppendAck(ack));
         }
         for gap in gaps {
-            let ack = AppendAck {
-                heartbeat: false,
-                of_copy: false,
-                disk_size: None,
-                read_question: 0,
-                reject: Some(gap),
-                ..ack
-            };
+            let ack = AppendAck { heartbeat: false, of_copy: false, disk_size: None, reject: Some(gap), ..ack };
             cx.counters().acks_sent += 1;
             cx.send(leader.node(), &Message::AppendAck(ack));
         }
@@ -760,7 +753,6 @@ impl Follower {
             disk_wait_us: 0,
             service_wait_us: 0,
             disk_size: None,
-            read_question: 0,
             arrived: std::mem::take(&mut self.term.arrived),
             reject: None,
         }
@@ -799,7 +791,6 @@ impl Follower {
             heartbeat: false,
             of_copy: false,
             arrived: 0,
-            read_question: 0,
             disk_size: None,
             ..*ack
         };

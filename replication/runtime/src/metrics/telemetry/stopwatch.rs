@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use hovercraft_core::applier::{Committed, Work};
+use hovercraft_core::applier::{Committed, DirectRead, Work};
 use hovercraft_core::consensus::Role;
 use hovercraft_core::id::LogIndex;
 use hovercraft_core::log::entry::EntryKind;
@@ -73,7 +73,7 @@ impl Stopwatch {
     pub(crate) fn time(&mut self, now: Instant, node: &Node, work: &Work) -> Option<StageTimes> {
         let base = StageTimes { committed: now, operations: 1, is_replier: true, ..StageTimes::default() };
         match *work {
-            Work::Query { received, .. } => Some(StageTimes { received, ordered: received, ..base }),
+            Work::Query(DirectRead { received, .. }) => Some(StageTimes { received, ordered: received, ..base }),
             Work::Apply(Committed { index, ref entry, replayed, .. }) => {
                 let ordered = self.ordered(index).unwrap_or(now);
                 let is_replier = entry.replier == node.me().node();

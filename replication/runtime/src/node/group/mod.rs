@@ -429,12 +429,15 @@ impl Group {
 
     /// Reports the progress of the applier to the node core. Returns whether there was any.
     fn report_progress(&mut self, now: Instant) -> bool {
-        let Some(Progress { applied, at, apply_report, digest, halt }) = self.execution.take_progress() else {
+        let Some(Progress { applied, at, apply_report, reads, digest, halt }) = self.execution.take_progress() else {
             return false;
         };
         self.node.handle_halted(halt);
         self.node.handle_apply_report(apply_report);
         self.node.handle_applied_at(now, at.min(now), applied);
+        if let Some(reads) = reads {
+            self.node.handle_executed_reads(now, at.min(now), reads);
+        }
         if let Some(digest) = digest {
             self.node.handle_digest(now, digest);
         }

@@ -1,5 +1,7 @@
-//! Direct reads: reads that a client sends to a single node (protocol.md §5.8).
+//! Direct reads: linearizable reads without a log entry (protocol.md §5.8).
 
+use bytes::Bytes;
+use hovercraft_core::{BoxError, Class, Context, QueryContext, Reply, StateMachine};
 use lab::Scenario;
 use lab::scenario::{Rule, Setup};
 use r2p2::client::Outcome;
@@ -7,25 +9,216 @@ use simulator::Party;
 use simulator::registers::Request::{Get, Set};
 use simulator::registers::decode_reply;
 
-use crate::common::{MS, US};
+use crate::common::{MS, SECOND, US};
 
 /// A cluster whose two clients distribute direct reads over the nodes.
 fn cluster(nodes: u16) -> Setup {
     Scenario::cluster(nodes).clients(2).with(|config| config.client.direct_reads = true)
 }
 
+/// A durable cluster whose clients behave like the shipped ones: they send a single read to all nodes.
+fn durable(nodes: u16) -> Setup {
+    cluster(nodes).durable().with(|config| config.client.single_reads_to_group = true)
+}
+
 #[test]
-fn nodes_share_direct_reads_and_the_log_hardly_grows() {
+fn single_reads_on_a_durable_cluster_cause_no_entry_and_no_sync() {
+    for nodes in [1, 3, 5] {
+        let mut s = durable(nodes).registers();
+        let leader = s.elect();
+        s.client(1).value(Set(1, 10));
+        s.run_for(100 * MS);
+        let entries = s.last(leader);
+        let syncs = s.total(|counters| counters.batches_persisted);
+
+        for _ in 0..200 {
+            assert_eq!(s.client(1).value(Get(1)), 10);
+        }
+        assert_eq!(s.last(leader), entries);
+        assert_eq!(s.total(|counters| counters.batches_persisted), syncs);
+        assert_eq!(s.counters(leader).direct_reads_received, 200);
+        assert_eq!(s.total(|counters| counters.direct_reads_received), 200, "the followers leave them to the leader");
+    }
+}
+
+#[test]
+fn a_single_read_in_memory_takes_the_shorter_path_through_the_log() {
+    let mut s = cluster(3).with(|config| config.client.single_reads_to_group = true).registers();
+    s.cast::<3>();
+    s.client(1).value(Set(1, 10));
+    assert_eq!(s.client(1).value(Get(1)), 10);
+    assert_eq!(s.total(|counters| counters.direct_reads_received), 0);
+}
+
+/// No entry frees their slots, so the applier must report the reads.
+#[test]
+fn a_hundred_thousand_reads_need_no_write() {
+    let mut s = cluster(3).with(|config| config.client.bundle_max = 32).registers();
+    let leader = s.elect();
+    s.client(1).value(Set(1, 10));
+    let entries = s.last(leader);
+
+    for _ in 0..1000 {
+        s.client(1).begin_together(vec![Get(1); 100]);
+        assert_eq!(s.client(1).values(100), [10; 100]);
+    }
+    assert_eq!(s.last(leader), entries);
+    assert_eq!(s.total(|counters| counters.direct_reads_dropped_full), 0);
+}
+
+/// §5.8 [a follower answers a write before the leader knows that it is committed]
+#[test]
+fn a_read_sees_a_write_that_the_leader_has_not_committed_yet() {
+    let mut s = cluster(3).registers();
+    let leader = s.elect();
+    for client in [0, 1, 0, 1] {
+        s.client(client).value(Set(1, 10));
+        s.run_for(20 * MS);
+    }
+
+    let acknowledgements = s.hold("append_ack").to(leader);
+    assert_eq!(s.client(0).value(Set(1, 11)), 10);
+    assert!(s.commit(leader) < s.last(leader));
+    s.client(1).begin_many(12, Get(1));
+    s.run_for(MS);
+    assert!(s.counters(leader).direct_reads_received > 0);
+    s.release(&acknowledgements);
+    assert_eq!(s.client(1).values(12), [11; 12]);
+}
+
+/// §5.8 [the confirmations of an earlier round reach a deposed leader]
+#[test]
+fn a_late_confirmation_does_not_count_for_a_later_read() {
+    let mut s = durable(3).with(|config| config.client.retransmit_min = SECOND).registers();
+    let [old, n2, n3] = s.cast();
+    s.client(0).value(Set(1, 10));
+    s.client(1).value(Get(1));
+
+    let confirmations = s.hold("read_ack").to(old);
+    let first = s.client(1).begin(Get(1));
+    s.run_for(MS);
+    s.client(1).cancel(first);
+    s.client(1).end(1);
+    s.node_mut(old).pause();
+    s.stop(&confirmations);
+    let news = [n2, n3].map(|from| s.lose("*").from(from).to(old));
+    s.until_another_leads(old);
+    s.client(0).value(Set(1, 11));
+
+    // The old leader gets the read first, and the new leader's reply is the last to arrive.
+    let replies = s.hold("response").not_from(old);
+    s.client(0).begin(Get(1));
+    s.run_for(MS);
+    s.node_mut(old).resume();
+    s.run_for(100 * US);
+    s.release(&confirmations);
+    s.run_for(MS);
+    assert_eq!(s.counters(old).direct_reads_received, 3);
+    s.release(&replies);
+    assert_eq!(s.client(0).values(1), [11]);
+    news.iter().for_each(|rule| s.stop(rule));
+}
+
+#[test]
+fn a_confirmation_does_not_wait_for_the_disk() {
+    let mut s = durable(3).registers();
+    let [leader, fast, slow] = s.cast();
+    s.client(1).value(Get(1));
+    s.set_sync_time(slow, SECOND);
+    s.client(1).value(Set(1, 10));
+
+    s.lose("read_ack").from(fast);
+    assert_eq!(s.client(1).value_within(2 * MS, Get(1)), 10);
+    assert_eq!(s.counters(leader).reads_ordered_again, 0);
+}
+
+/// A service with one timer. A read of `time` returns the log time, and any other read whether the timer
+/// has fired.
+#[derive(Default)]
+struct Alarm {
+    has_rung: bool,
+}
+
+impl StateMachine for Alarm {
+    fn classify(request: &[u8]) -> Class {
+        if request == b"set" { Class::Write } else { Class::Read }
+    }
+
+    fn apply(&mut self, _: &Bytes, context: &mut Context<'_>, _: &mut Reply) {
+        context.set_timer(0, context.now() + MS).unwrap();
+    }
+
+    fn query(&self, request: &Bytes, context: &QueryContext, reply: &mut Reply) {
+        let value = if request == "time" { context.now().as_nanos() } else { self.has_rung.into() };
+        reply.write(&value.to_be_bytes());
+    }
+
+    fn timer(&mut self, _: u64, _: &mut Context<'_>) {
+        self.has_rung = true;
+    }
+
+    fn snapshot(&self) -> Vec<u8> {
+        vec![self.has_rung.into()]
+    }
+
+    fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
+        self.has_rung = snapshot == [1];
+        Ok(())
+    }
+}
+
+fn read_alarm(s: &mut Scenario, request: &'static str) -> u64 {
+    s.client(1).begin((Class::Read, request));
+    s.client(1).values(1)[0]
+}
+
+#[test]
+fn a_read_that_asks_for_the_time_gets_a_new_entry_without_a_retransmission() {
+    for setup in [durable(3), cluster(3), cluster(5)] {
+        let mut s = setup.of(Alarm::default);
+        s.elect();
+        let mut before = read_alarm(&mut s, "time");
+        let timeouts = s.client(1).counters().timeouts;
+
+        for _ in 0..10 {
+            s.run_for(50 * MS);
+            let now = read_alarm(&mut s, "time");
+            assert!(now - before >= 49_000_000, "{before} {now}");
+            before = now;
+        }
+        assert_eq!(s.total(|counters| counters.direct_reads_postponed), 11);
+        assert_eq!(s.client(1).counters().timeouts, timeouts);
+    }
+}
+
+/// The leader proposes a tick entry only for timers that it knows, and it has not executed this one.
+#[test]
+fn a_read_waits_for_a_timer_that_was_due_before_it() {
+    let mut s = cluster(3).with(|config| config.client.retransmit_min = SECOND).of(Alarm::default);
+    let leader = s.elect();
+    assert_eq!(read_alarm(&mut s, "rung"), 0);
+
+    let acknowledgements = s.hold("append_ack").to(leader);
+    s.client(0).begin((Class::Write, "set"));
+    s.run_for(5 * MS);
+    s.client(1).begin_many(6, (Class::Read, "rung"));
+    s.run_for(MS);
+    s.release(&acknowledgements);
+    assert_eq!(s.client(1).values(6), [1; 6]);
+}
+
+#[test]
+fn nodes_share_direct_reads_and_the_log_does_not_grow() {
     let mut s = cluster(3).registers();
     let [leader, ..] = s.cast::<3>();
     assert_eq!(s.client(0).value(Set(1, 10)), 0);
+    s.client(1).value(Get(1));
     let before = s.last(leader);
     for _ in 0..10 {
         s.client(1).begin_many(48, Get(1));
         assert_eq!(s.client(1).values(48), [10; 48]);
     }
-    let entries = s.last(leader) - before;
-    assert!(entries < 480 / 4, "{entries} entries for 480 reads");
+    assert_eq!(s.last(leader), before);
     for id in 1..=3 {
         let counters = s.counters(id);
         // The shares follow the times of the replies, which vary a little.
@@ -51,13 +244,13 @@ fn a_direct_read_waits_until_its_node_has_caught_up() {
     s.converge();
 }
 
-/// §5.8 [an old leader names a place, and another one's entry comes there]
+/// §5.8 [a deposed leader is asked for a read index]
 ///
 /// 1. The old leader and node 2 pause. Acknowledgements for the old leader wait in its socket.
 /// 2. Another leader is elected and commits writes.
 /// 3. Client 1 starts reads. Some go to the two paused nodes.
 /// 4. Both nodes continue, and do not hear the new leader at first. The old leader still believes
-///    that it leads, and names log positions for the reads of node 2.
+///    that it leads, and node 2 asks it for a read index.
 /// 5. All reads must return the latest write.
 #[test]
 fn no_read_uses_a_log_position_from_a_deposed_leader() {
@@ -102,7 +295,7 @@ fn no_read_uses_a_log_position_from_a_deposed_leader() {
 
 /// A node must not use the reply to a question that it asked before it restarted.
 ///
-/// 1. Node 2 asks the leader for a log position for its reads. The reply is delayed, and node 2
+/// 1. Node 2 asks the leader for a read index. The reply is delayed, and node 2
 ///    dies.
 /// 2. Other writes are committed. Node 2 restarts with an old log, gets new reads and asks again.
 /// 3. The delayed reply arrives. The new reads must wait for a position requested after the
@@ -123,7 +316,7 @@ fn a_restarted_node_ignores_positions_requested_before_the_restart() {
         s.client(1).begin_many(24, Get(1));
         assert_eq!(s.client(1).values(24), [10; 24]);
     }
-    let places = s.hold("append").to(n2);
+    let places = s.hold("read_round").to(n2);
     s.client(1).begin_many(24, Get(1));
     s.run_for(2 * MS);
     s.node_mut(n2).kill();
@@ -133,7 +326,7 @@ fn a_restarted_node_ignores_positions_requested_before_the_restart() {
     }
     let appends = s.hold("append").to(n2).not_from(Party::Raw);
     s.node_mut(n2).start();
-    s.run_for(MS);
+    s.until("the node follows", |world| world.node(n2).is_some_and(|node| node.consensus().leader().is_some()));
     let later = s.client(1).begin_many(24, Get(1));
     s.run_for(MS);
     s.release(&places);
@@ -181,7 +374,6 @@ fn an_unresponsive_node_is_sent_no_reads_for_a_while() {
     assert!(requests.hits() <= 100 + 3 * 3, "{}", requests.hits());
 }
 
-/// Executed reads keep their slots until the next entry, which only another read would cause.
 #[test]
 fn an_idle_node_admits_a_read_after_a_burst_has_filled_its_queue() {
     let setup = cluster(1).with(|config| {

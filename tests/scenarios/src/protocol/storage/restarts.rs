@@ -291,8 +291,7 @@ impl Core {
         let item = || AppendEntry { entry: Entry::term_start(), body: None };
         let entries = AppendEntries(terms.iter().map(|_| item()).collect());
         let entries_term = terms.first().copied().unwrap_or(prev_term);
-        let append =
-            Append { prev, prev_term, commit: 0, persisted, arm: 0, entries_term, entries, read_indexes: Vec::new() };
+        let append = Append { prev, prev_term, commit: 0, persisted, arm: 0, entries_term, entries };
         self.receive(from, term, &Message::Append(append));
     }
 

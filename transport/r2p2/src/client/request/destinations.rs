@@ -11,6 +11,8 @@ pub(crate) enum Path {
     Sticky(Address),
     /// Only this node, as a direct read, which the node answers without a log entry.
     Reader(Address),
+    /// The whole group, as a read that the nodes may answer with or without a log entry.
+    AnyReader,
     /// The transmission goes to the whole group, and possibly also to a single node. For an admin
     /// request, it goes only to the node that the request addresses.
     Full,

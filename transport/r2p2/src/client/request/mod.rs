@@ -467,9 +467,15 @@ impl Request {
         let admin = self.role.is_admin();
         let cluster = Some(cluster).filter(|cluster| *cluster != 0 && session.is_some());
         let entry_index = self.role.nonce();
+        let policy = match path {
+            Path::Reader(_) => Policy::Fixed,
+            Path::AnyReader => Policy::LoadBalanced,
+            Path::Sticky(_) | Path::Full if admin => Policy::Fixed,
+            Path::Sticky(_) | Path::Full => self.policy(config),
+        };
         let mut head = MessageHead {
             kind: MessageType::Request,
-            policy: if admin || matches!(path, Path::Reader(_)) { Policy::Fixed } else { self.policy(config) },
+            policy,
             rid: self.rid,
             extensions: Extensions { session, timing, entry_index, admin, cluster, ..Extensions::default() },
         };
@@ -538,7 +544,7 @@ impl Request {
     pub(crate) const fn sent(&mut self, now: Instant, path: Path, to_each: bool) {
         (self.copies.last_sent, self.copies.path) = (now, path);
         self.copies.to_each |= to_each;
-        self.copies.was_direct |= matches!(path, Path::Reader(_));
+        self.copies.was_direct |= matches!(path, Path::Reader(_) | Path::AnyReader);
         (self.copies.is_backing_off, self.copies.is_released) = (false, false);
         self.copies.attempts = self.copies.attempts.saturating_add(1);
     }

@@ -31,6 +31,15 @@ const LOADED_FOR: Duration = Duration::from_secs(1);
 /// a busy leader, because reads on followers wait for the leader too.
 const LOAD_WEIGHT: u32 = 16;
 
+/// How the client sends a read that needs no log entry (protocol.md §5.8).
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum DirectRead {
+    /// To one node, which spreads the load.
+    ToOneNode,
+    /// To all nodes, which know the shortest path for their durability.
+    ToGroup,
+}
+
 /// Learns from replies and timeouts where requests should go.
 #[derive(Debug)]
 pub(crate) struct Routing {
@@ -56,15 +65,14 @@ impl Routing {
     }
 
     /// Chooses the destinations of the next transmission of `request`. `unreached` are the nodes
-    /// that multicast does not reach. `is_direct` says that the request is a read that should go to
-    /// a single node, which answers it without a log entry.
+    /// that multicast does not reach.
     #[inline]
     pub(crate) fn choose<'a>(
         &mut self,
         now: Instant,
         ticket: Ticket,
         request: &Request,
-        is_direct: bool,
+        direct: Option<DirectRead>,
         unreached: &'a [Address],
         config: &'a ClientConfig,
     ) -> Destinations<'a> {
@@ -73,11 +81,16 @@ impl Routing {
             let target = Target::Address(node);
             return Destinations { target, path: Path::Full, copies: &[], to_each: false, in_turn: None };
         }
-        let reader = if is_direct { self.readers.next(now, request.operations().len()) } else { None };
+        let reader = if direct == Some(DirectRead::ToOneNode) {
+            self.readers.next(now, request.operations().len())
+        } else {
+            None
+        };
         let sticky = self.sticky.filter(|_| config.fan_out == Route::Sticky && !request.needs_group());
         let (target, path) = match (reader, sticky) {
             (Some(node), _) => (Target::Address(node), Path::Reader(node)),
             (None, Some(node)) => (Target::Address(node), Path::Sticky(node)),
+            (None, None) if direct == Some(DirectRead::ToGroup) => (Target::Group, Path::AnyReader),
             (None, None) => (Target::Group, Path::Full),
         };
         let to_each =
@@ -180,7 +193,7 @@ impl Routing {
         match request.path() {
             Path::Sticky(node) => self.not_leader(node),
             Path::Reader(node) => self.readers.timed_out(now, node, request.first_sent()),
-            Path::Full => {}
+            Path::AnyReader | Path::Full => {}
         }
     }
 
@@ -234,11 +247,11 @@ mod tests {
         let config = ClientConfig { nodes: NODES.to_vec(), fan_out: Route::Sticky, ..ClientConfig::default() };
         let (mut routing, mut request) = (Routing::new(&NODES, 0), write());
         routing.answered(NOW, NODES[1], Duration::ZERO, &write(), &config);
-        let to = routing.choose(NOW, Ticket(0), &request, false, &NODES[..1], &config);
+        let to = routing.choose(NOW, Ticket(0), &request, None, &NODES[..1], &config);
         assert_eq!((to.target, to.copies), (Target::Address(NODES[1]), &[][..]));
         request.sent(NOW, to.path, to.to_each);
         routing.timed_out(NOW, &request);
-        let to = routing.choose(NOW, Ticket(0), &write(), false, &NODES[..1], &config);
+        let to = routing.choose(NOW, Ticket(0), &write(), None, &NODES[..1], &config);
         assert_eq!((to.target, to.copies), (Target::Group, &NODES[..1]));
     }
 
@@ -257,7 +270,7 @@ mod tests {
         let config = ClientConfig { nodes: NODES.to_vec(), fan_out: Route::Sticky, ..ClientConfig::default() };
         let mut routing = Routing::new(&NODES, 0);
         routing.answered(NOW, Address::v4(Ipv4Addr::LOCALHOST, 3), Duration::ZERO, &write(), &config);
-        assert_eq!(routing.choose(NOW, Ticket(0), &write(), false, &[], &config).target, Target::Group);
+        assert_eq!(routing.choose(NOW, Ticket(0), &write(), None, &[], &config).target, Target::Group);
     }
 
     #[test]
@@ -266,7 +279,7 @@ mod tests {
         let (mut routing, mut request) = (Routing::new(&NODES, 0), write());
         let mut rtt = RttEstimator::new(config.retransmit_initial, config.retransmit_min, config.retransmit_max);
         let turns = [(); 4].map(|()| {
-            let to = routing.choose(NOW, Ticket(0), &request, false, &NODES[1..], &config);
+            let to = routing.choose(NOW, Ticket(0), &request, None, &NODES[1..], &config);
             request.timed_out(&mut rtt);
             to.in_turn
         });

@@ -24,7 +24,7 @@ use super::context::{Context, Datagram};
 use super::ids::RequestId;
 use super::outcome::{Class, Completion, NotExecuted, Outcome, Target, Ticket};
 use super::request::{Destinations, Operation, Part, Path, Request, Role, Transmission};
-use super::routing::{Paths, Routing};
+use super::routing::{DirectRead, Paths, Routing};
 use super::session::{COLLECTED_FOR, Sessions};
 use crate::message::{MessageHead, write_packets};
 use crate::rtt::RttEstimator;
@@ -257,17 +257,17 @@ impl Sender {
         self.requests.set_withheld(id, false);
         let Some(request) = self.requests.find_mut(id) else { return };
 
-        let is_direct = cx.config.direct_reads
+        let may_skip_log = cx.config.direct_reads
             && request.attempts() == 0
             && request.class() == Class::Read
-            && (!cx.config.orders_lone_reads
-                || !is_alone
-                || self.congestion.sees_overload(now)
-                || self.routing.sees_load(now))
             && sessions.table.may_skip_log(now, request.role(), cx.config.session_idle);
+        let direct = may_skip_log.then(|| {
+            let is_idle = is_alone && !self.congestion.sees_overload(now) && !self.routing.sees_load(now);
+            if is_idle && cx.config.single_reads_to_group { DirectRead::ToGroup } else { DirectRead::ToOneNode }
+        });
         let to = match (part, request.path()) {
             (Part::Round(_), Path::Reader(node)) => Destinations::reader(node),
-            _ => self.routing.choose(now, id.ticket(), request, is_direct, self.paths.unreached(), &cx.config),
+            _ => self.routing.choose(now, id.ticket(), request, direct, self.paths.unreached(), &cx.config),
         };
 
         let session = sessions.table.extension(request.role(), &cx.config);
@@ -511,7 +511,8 @@ impl Sender {
             if timing.is_some_and(|timing| timing.mark != Mark::NONE) {
                 cx.counters.replies_marked += 1;
             }
-            let copies = if request.path() == Path::Full { self.paths.copies(&cx.config) } else { 0 };
+            let copies =
+                if matches!(request.path(), Path::Full | Path::AnyReader) { self.paths.copies(&cx.config) } else { 0 };
             let sample =
                 Sample { from, sent: request.left(), arrived, timing, operations, len, was_retransmitted, copies };
             self.congestion.answered(now, request.claim(), sample, &mut cx.rng);

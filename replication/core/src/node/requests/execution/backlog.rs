@@ -56,6 +56,10 @@ pub(crate) struct Backlog {
     /// Total number of requests that had been handed over for execution before the current batch:
     /// an earlier value of `requests`.
     before: u64,
+    /// Number of direct reads among `requests`.
+    reads: u64,
+    /// The progress that the applier has reported.
+    done: Position,
     busy: u64,
     /// Whether recent reads of the service's tables have waited for the disk; see
     /// [`ApplyReport::is_cold`](crate::applier::ApplyReport::is_cold).
@@ -79,14 +83,25 @@ pub(crate) struct Backlog {
 #[derive(Clone, Copy, Debug)]
 struct Round {
     at: Instant,
-    /// Index of the entry whose execution completes this batch.
-    last: LogIndex,
+    /// The batch is complete when the applier has reached this position.
+    end: Position,
     /// Total number of requests that were handed over for execution before this batch of requests.
     before: u64,
-    /// Running total of the requests handed over for execution, up to and including the log entry
-    /// `last`. It excludes this batch's reads that have no log entry, because they run after that
-    /// entry.
+    /// Total number of requests up to the end of this batch.
     until: u64,
+}
+
+/// A position in the applier's work, which consists of entries and direct reads.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+struct Position {
+    entry: LogIndex,
+    read: u64,
+}
+
+impl Position {
+    fn has_reached(self, other: Self) -> bool {
+        self.entry >= other.entry && self.read >= other.read
+    }
 }
 
 impl Backlog {
@@ -96,6 +111,8 @@ impl Backlog {
             rounds: VecDeque::new(),
             requests: 0,
             before: 0,
+            reads: 0,
+            done: Position::default(),
             busy,
             is_cold: false,
             capacity_min: CAPACITY_MIN + 2 * config.workers as u64,
@@ -118,27 +135,46 @@ impl Backlog {
         self.requests += requests;
     }
 
-    /// Records that one batch of log entries was handed over for execution, followed by `reads`
-    /// reads that have no log entry. `answered` is the last entry in the batch for which this node
-    /// must send a reply. If it is `None`, the batch's waiting time is not measured, because its
-    /// execution may be deferred.
+    /// Records that the applier was given a batch of entries, followed by `reads` direct reads.
+    ///
+    /// `answered` is the last unapplied entry that this node must answer. A batch without a new such
+    /// entry and without reads is not measured, because its execution may be deferred.
     #[inline]
     pub(super) fn end_round(&mut self, now: Instant, answered: Option<LogIndex>, reads: u64) {
-        let until = self.requests;
         self.requests += reads;
+        self.reads += reads;
         let before = std::mem::replace(&mut self.before, self.requests);
-        if let Some(last) = answered.filter(|last| self.rounds.back().is_none_or(|round| round.last < *last)) {
-            self.rounds.push_back(Round { at: now, last, before, until });
+        let is_new = |entry| self.rounds.back().is_none_or(|round| round.end.entry < entry);
+        if reads > 0 || answered.is_some_and(is_new) {
+            let end = Position { entry: answered.unwrap_or(0), read: self.reads };
+            self.rounds.push_back(Round { at: now, end, before, until: self.requests });
         }
     }
 
-    /// Removes the batches that are complete now that the entry `index` is executed, and updates
-    /// the estimated execution time per request.
+    /// Records that the applier has executed the entries up to `index`.
     #[inline]
     pub(super) fn applied(&mut self, now: Instant, index: LogIndex) {
-        let Some(first) = self.rounds.front().filter(|round| round.last <= index) else { return };
+        self.done.entry = index;
+        self.remove_complete(now);
+    }
+
+    /// Records that the applier has executed the direct reads up to the number `last`.
+    pub(super) fn reads_executed(&mut self, now: Instant, last: u64) {
+        self.done.read = self.done.read.max(last);
+        self.remove_complete(now);
+    }
+
+    /// Number of direct reads that the applier has not reported yet.
+    pub(super) fn reads_left(&self) -> u64 {
+        self.reads.saturating_sub(self.done.read)
+    }
+
+    /// Removes the batches that are complete, and updates the pace.
+    #[inline]
+    fn remove_complete(&mut self, now: Instant) {
+        let Some(first) = self.rounds.front().filter(|round| self.done.has_reached(round.end)) else { return };
         let (began, before) = (self.executed.0.max(first.at), self.executed.1);
-        while let Some(round) = self.rounds.front().filter(|round| round.last <= index) {
+        while let Some(round) = self.rounds.front().filter(|round| self.done.has_reached(round.end)) {
             self.executed = (now, round.until);
             self.rounds.pop_front();
         }
@@ -216,8 +252,7 @@ impl Backlog {
         2 * count * counts.len() as u32 >= *total
     }
 
-    /// Number of unfinished batches of committed entries that contain a request which this node
-    /// must answer. No two batches end with the same entry.
+    /// Number of unfinished batches with a request that this node must answer.
     pub(super) fn len(&self) -> usize {
         self.rounds.len()
     }
@@ -239,6 +274,16 @@ mod tests {
         backlog.add(1);
         assert_eq!(backlog.wait(at(50)), Duration::from_millis(45));
         backlog.applied(at(50), 5);
+        assert_eq!(backlog.wait(at(50)), Duration::ZERO);
+    }
+
+    #[test]
+    fn direct_reads_form_a_queue_without_any_entry() {
+        let mut backlog = Backlog::new(&Parts::new(|_| {}).config);
+        backlog.end_round(at(5), None, BUSY);
+        backlog.reads_executed(at(10), BUSY - 1);
+        assert_eq!(backlog.wait(at(50)), Duration::from_millis(45));
+        backlog.reads_executed(at(50), BUSY);
         assert_eq!(backlog.wait(at(50)), Duration::ZERO);
     }
 

@@ -163,12 +163,14 @@ impl Execution {
         &mut self.backlog
     }
 
-    /// Ends one batch of work for the applier. `reads` is the number of direct reads (reads without
-    /// a log entry) in the batch.
-    pub(crate) fn end_round(&mut self, now: Instant, reads: usize) {
-        // The applier reports no reads. It executes them behind the entries that it has.
-        let answered = if reads > 0 { Some(self.dispatched) } else { self.owed.back().map(|(index, _)| *index) };
-        self.backlog.end_round(now, answered.filter(|index| *index > self.applied), reads as u64);
+    /// Ends one batch of work for the applier, which had this number of direct `reads`.
+    pub(crate) fn end_round(&mut self, now: Instant, reads: u64) {
+        self.backlog.end_round(now, self.owed.back().map(|(index, _)| *index), reads);
+    }
+
+    /// Notes that the applier has executed the direct reads up to the number `last`.
+    pub(crate) fn handle_reads_executed(&mut self, now: Instant, last: u64) {
+        self.backlog.reads_executed(now, last);
     }
 
     /// Index of the snapshot that the applier is installing.
@@ -346,7 +348,10 @@ impl Execution {
         let is_ordered = self.owed.iter().is_sorted() && self.owed.front().is_none_or(|(owed, _)| *owed > applied);
         invariant!(is_ordered, "replies are owed for {:?}, and entry {applied} is applied", self.owed);
         let rounds = self.backlog.len() as u64;
-        invariant!(rounds <= self.reached.max(dispatched) - applied, "{rounds} rounds wait behind entry {applied}");
+        invariant!(
+            rounds <= self.reached.max(dispatched) - applied + self.backlog.reads_left(),
+            "{rounds} rounds wait behind entry {applied}"
+        );
         Ok(())
     }
 }

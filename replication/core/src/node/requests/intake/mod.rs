@@ -278,6 +278,9 @@ impl Intake {
         let deadline = timing.map_or(Instant::FAR_FUTURE, |timing| arrived + timing.left());
         let arrival = Arrival { began, queued, deadline, is_link_full: pressure.in_network };
         if !head.updates_session() && self.is_direct_read(&head, &request) {
+            if request.policy == Policy::LoadBalanced && !cx.raft.is_leader() {
+                return None;
+            }
             return Some(Incoming::DirectRead(ClientRequest { arrival, head, body: request.body }));
         }
         // Without a log, only reads need an identity, and they get it once they are classified.
@@ -300,11 +303,19 @@ impl Intake {
         Some(Incoming::Request(via, ClientRequest { arrival, head, body: request.body }))
     }
 
-    /// Whether a request is a read that this node answers alone, without a log entry. The client
-    /// must have a session and ask for that, and the service must classify the request as a read.
-    /// Always false for a forwarded request, and in mode `unreplicated`.
+    /// Whether a request is a read that needs no log entry. The client must have a session and allow
+    /// that, and the service must classify the request as a read.
+    ///
+    /// With the policy `Fixed`, the client has chosen this node. With `LoadBalanced`, it has sent the read
+    /// to all nodes, and leaves the choice to them. In memory the log is then the shorter path, but a
+    /// durable cluster would sync every disk, so its leader answers directly.
     fn is_direct_read(&self, head: &RequestHead, request: &IncomingRequest<'_>) -> bool {
-        request.policy == Policy::Fixed
+        let is_allowed = match request.policy {
+            Policy::Fixed => true,
+            Policy::LoadBalanced => self.config.durable,
+            Policy::Replicated | Policy::ReplicatedNoSideEffects => false,
+        };
+        is_allowed
             && self.config.mode != Mode::Unreplicated
             && request.extensions.session.is_some_and(|session| session.client != 0)
             && request.extensions.forwarded.is_none()
@@ -686,6 +697,15 @@ mod tests {
         let mut parts = Parts::following(|_| {});
         assert!(matches!(send(&mut parts, Policy::Fixed, 1, None, b"read"), Some(Incoming::DirectRead { .. })));
         assert!(matches!(send(&mut parts, Policy::Fixed, 2, None, b"write"), Some(Incoming::Request { .. })));
+    }
+
+    #[test]
+    fn a_read_for_any_node_gets_an_entry_only_in_memory_and_is_otherwise_left_to_the_leader() {
+        let send = |mut parts: Parts| send(&mut parts, Policy::LoadBalanced, 1, None, b"read");
+        let durable = |config: &mut NodeConfig| config.durable = true;
+        assert!(matches!(send(Parts::leading(|_| {}).0), Some(Incoming::Request(..))));
+        assert!(matches!(send(Parts::leading(durable).0), Some(Incoming::DirectRead(_))));
+        assert!(send(Parts::following(durable)).is_none());
     }
 
     #[test]

@@ -5,6 +5,7 @@
 //! |---|---|
 //! | [`Orderer`] | which requests get the next entries, and which node answers each |
 //! | [`Replicator`] | what each follower is sent, and when it is sent again |
+//! | [`ReadIndexes`] | when a read index is safe to release |
 //! | [`Aggregation`] | whether followers acknowledge through the aggregator |
 //! | [`Health`] | whether another node should lead |
 //! | [`Upgrade`] | whether the version of the service can change |
@@ -15,6 +16,7 @@
 mod aggregation;
 mod health;
 mod orderer;
+mod read_indexes;
 mod replicator;
 mod upgrade;
 
@@ -29,6 +31,7 @@ use r2p2::{Digest, Instant};
 use self::aggregation::Aggregation;
 use self::health::{Health, Standstill};
 use self::orderer::{Orderer, Position};
+use self::read_indexes::ReadIndexes;
 use self::replicator::{Followers, Replicator};
 use self::upgrade::{Offer, Upgrade};
 use super::election::Election;
@@ -37,7 +40,7 @@ use crate::consensus::Consensus;
 use crate::id::{ClusterId, LogIndex, MemberId, NodeId};
 use crate::log::Log;
 use crate::log::entry::RequestHead;
-use crate::message::{AppendAck, AppendEntry, Figures, ForwardIds, Installed};
+use crate::message::{AppendAck, AppendEntry, Figures, ForwardIds, Installed, ReadIndex, ReadQuery};
 use crate::node::context::Context;
 use crate::node::output::Outbox;
 use crate::node::output::status::{PeerStatus, Queue};
@@ -46,7 +49,6 @@ use crate::node::replica::Replica;
 use crate::node::requests::bodies::Bodies;
 use crate::node::requests::execution::Execution;
 use crate::node::requests::intake::Intake;
-use crate::node::requests::reads::Reads;
 use crate::requests::fetcher::Missing;
 use crate::requests::repliers::QUEUE_MIN;
 
@@ -70,6 +72,7 @@ pub(crate) struct Leader {
     log_time: Instant,
     orderer: Orderer,
     replicator: Replicator,
+    read_indexes: ReadIndexes,
     aggregation: Aggregation,
     health: Health,
     /// Requests that a failed node was supposed to answer, by log index. This leader sends their
@@ -103,6 +106,7 @@ impl Leader {
             log_time,
             orderer: Orderer::new(config, raft, applied, bodies),
             replicator: Replicator::new(now, config, peers.members(), last, applied),
+            read_indexes: ReadIndexes::new(config.me),
             aggregation: Aggregation::new(now, config, last),
             health: Health::default(),
             inherited: BTreeMap::new(),
@@ -191,6 +195,7 @@ impl Leader {
     pub(crate) fn set_members(&mut self, now: Instant, members: &[MemberId], raft: &Consensus) {
         let voters: Vec<NodeId> = raft.membership().incoming().map(MemberId::node).collect();
         self.replicator.set_members(now, members);
+        self.read_indexes.set_members(members);
         self.orderer.repliers_mut().set_nodes(&voters);
     }
 
@@ -200,8 +205,8 @@ impl Leader {
     }
 
     /// Returns the length and the limit of each queue that can grow in a leader.
-    pub(crate) fn queues(&self) -> [Queue; 3] {
-        self.orderer.queues()
+    pub(crate) fn queues(&self) -> impl Iterator<Item = Queue> {
+        self.orderer.queues().into_iter().chain([self.read_indexes.queue()])
     }
 
     /// Checks the invariants of the leader's components for ordering requests, replicating the log
@@ -397,16 +402,16 @@ impl Leader {
     /// Sends the followers what is new since the last call, such as log entries and the commit
     /// index. Also reports this leader's persisted index and `applied` index to the aggregator (a
     /// process that merges acknowledgements), if necessary.
-    pub(crate) fn replicate(&mut self, applied: LogIndex, peers: &Peers, reads: &mut Reads, cx: &mut Context<'_>) {
-        let (time, replies) = (self.time(cx.now), reads.take_replies());
-        let Self { config, orderer, replicator, aggregation, .. } = self;
+    pub(crate) fn replicate(&mut self, applied: LogIndex, peers: &Peers, cx: &mut Context<'_>) {
+        let time = self.time(cx.now);
+        let Self { config, orderer, replicator, read_indexes, aggregation, .. } = self;
         orderer.repliers_mut().measure(cx.now, cx.raft.commit(), replicator.followers().in_step());
         let is_awaited = |told, commit| {
             orderer.pending() > 0
                 || orderer.repliers().others_owe(config.me.node(), told, commit)
-                || reads.others_wait(told, commit)
+                || read_indexes.is_commit_awaited(told, commit)
         };
-        replicator.replicate(time, replies, is_awaited, aggregation, cx);
+        replicator.replicate(time, is_awaited, aggregation, cx);
         aggregation.report_persisted(applied, peers, cx);
     }
 
@@ -516,6 +521,32 @@ impl Leader {
         };
         self.orderer.repliers_mut().applied(cx.now, figures.id.node(), figures.applied);
         is_new
+    }
+}
+
+/// Read indexes for direct reads.
+impl Leader {
+    pub(crate) fn read_indexes(&self) -> &ReadIndexes {
+        &self.read_indexes
+    }
+
+    pub(crate) fn read_indexes_mut(&mut self) -> &mut ReadIndexes {
+        &mut self.read_indexes
+    }
+
+    /// Accepts a query that the `process` of `from` has made in this term. `from` may be this node.
+    pub(crate) fn handle_read_query(&mut self, from: MemberId, process: u32, query: ReadQuery, cx: &mut Context<'_>) {
+        self.read_indexes.handle_query(from, process, query, self.time(cx.now), cx);
+    }
+
+    /// Sends the confirmed read indexes, and the next round. Returns the reply to this node's own query.
+    pub(crate) fn advance_reads(&mut self, cx: &mut Context<'_>) -> Option<ReadIndex> {
+        let followers = self.replicator.followers();
+        let Context { now, raft, .. } = *cx;
+        // Rounds that bring back no confirmations would keep the followers from electing a leader
+        // that does have a quorum (§7.7).
+        let has_quorum = || followers.heard_quorum(now, self.config.timing.election_min(), raft);
+        self.read_indexes.advance(has_quorum, followers, cx)
     }
 }
 

@@ -165,7 +165,11 @@ impl Execution for Inline {
         self.paused_at = (now >= end && !self.backlog.is_empty()).then_some(now);
         if let Slot::Ready(applier) = &mut self.applier {
             applier.flush(&mut |to, packet| replies.push(REQUESTS, to, packet));
-            self.progress = Some(Progress::of(applier, now));
+            let mut progress = Progress::of(applier, now);
+            if let Some(earlier) = self.progress.take() {
+                progress.absorb(earlier);
+            }
+            self.progress = Some(progress);
             self.is_waiting |= self.backlog.is_empty() && applier.is_idle();
         }
         if let Err(error) = self.snapshot_store.check_tables() {

@@ -7,7 +7,9 @@ mod workers;
 
 use std::collections::VecDeque;
 
-use hovercraft_core::applier::{Applier, ApplyPanic, ApplyReport, Committed, Effect, Halt, StateDigest, Work};
+use hovercraft_core::applier::{
+    Applier, ApplyPanic, ApplyReport, Committed, Effect, ExecutedReads, Halt, StateDigest, Work,
+};
 use hovercraft_core::id::{LogIndex, NodeId};
 use hovercraft_core::node::Histogram;
 use hovercraft_core::snapshot::SnapshotWanted;
@@ -168,6 +170,8 @@ pub(super) struct Progress {
     /// Time at which the replies were sent.
     pub(super) at: Instant,
     pub(super) apply_report: ApplyReport,
+    /// The direct reads that have been executed since the previous `Progress`.
+    pub(super) reads: Option<ExecutedReads>,
     /// The newest hash of the replicated state. `None` if there is none, or if an earlier
     /// `Progress` has already carried it.
     pub(super) digest: Option<StateDigest>,
@@ -179,7 +183,18 @@ pub(super) struct Progress {
 impl Progress {
     fn of(applier: &mut Applier, at: Instant) -> Self {
         let (applied, apply_report, halt) = (applier.applied(), applier.apply_report(), applier.halt());
-        Self { applied, at, apply_report, digest: applier.take_digest(), halt }
+        Self { applied, at, apply_report, reads: applier.take_executed_reads(), digest: applier.take_digest(), halt }
+    }
+
+    /// Takes over the results of an `earlier` report that the node has not seen.
+    fn absorb(&mut self, earlier: Self) {
+        // While the state before a panic is restored, the index is lower than before.
+        self.applied = self.applied.max(earlier.applied);
+        self.digest = self.digest.or(earlier.digest);
+        if let Some(mut reads) = earlier.reads {
+            reads.merge(self.reads.take().unwrap_or_default());
+            self.reads = Some(reads);
+        }
     }
 }
 
@@ -238,15 +253,12 @@ impl OnPanic {
 }
 
 /// Length of the execution queue at which it stops accepting optional work: replies to
-/// retransmitted requests, and reads without a log entry. Such work is then dropped, and the client
-/// has to send the request again.
+/// retransmitted requests. Such work is then dropped, and the client has to send the request again.
 const QUEUE_FOR_REPLIES_MAX: usize = 16_384;
 
 /// Queue of work for the applier, which executes requests and sends the replies.
 ///
-/// The queue limits only work that has no log entry. The number of queued log entries is already
-/// bounded: the node dispatches only committed entries, and its log keeps them until they are
-/// applied.
+/// The queue limits only optional work, because the node already limits entries and direct reads.
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
     work: VecDeque<Job>,

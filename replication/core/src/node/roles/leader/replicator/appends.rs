@@ -83,7 +83,6 @@ pub(super) fn append_after(prev: LogIndex, raft: &Consensus) -> Append {
         arm: 0,
         entries_term: prev_term,
         entries: AppendEntries::default(),
-        read_indexes: Vec::new(),
     }
 }
 

@@ -71,7 +71,7 @@ impl Followers {
     }
 
     /// Sends a message to the group, and a copy to each follower that multicast does not reach.
-    pub(super) fn send_to_group(&self, message: &Message, cx: &mut Context<'_>) {
+    pub(crate) fn send_to_group(&self, message: &Message, cx: &mut Context<'_>) {
         cx.out.send_to(Destination::Group, cx.raft.term(), message);
         for follower in self.iter().filter(|follower| follower.reach().needs_copies()) {
             cx.counters().multicast_copies_sent += 1;

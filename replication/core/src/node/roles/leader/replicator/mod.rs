@@ -46,7 +46,7 @@ use crate::config::NodeConfig;
 use crate::consensus::Consensus;
 use crate::id::{LogIndex, MemberId};
 use crate::log::LogRecord;
-use crate::message::{Append, AppendAck, Message, READ_INDEX_LEN, ReadIndex};
+use crate::message::{Append, AppendAck, Message};
 use crate::node::context::Context;
 use crate::node::replica::Replica;
 use crate::node::roles::election::Election;
@@ -218,16 +218,12 @@ impl Replicator {
     /// heartbeat carries `time`, the leader's timestamp for log entries. Followers that are caught
     /// up share one Append. Each other follower gets as many entries as its send window allows.
     ///
-    /// The shared Append that contains the last entry also carries the `answers` to read index
-    /// requests.
-    ///
     /// A separate message with the commit index is sent only if `is_awaited(told, commit)` returns
     /// true. That means that a node waits for entries between the last announced commit index and
     /// the current one.
     pub(crate) fn replicate(
         &mut self,
         time: Instant,
-        answers: Vec<ReadIndex>,
         is_awaited: impl FnOnce(LogIndex, LogIndex) -> bool,
         aggregation: &mut Aggregation,
         cx: &mut Context<'_>,
@@ -239,7 +235,7 @@ impl Replicator {
         }
 
         if self.next <= last && self.followers.in_step() > 0 {
-            self.send_new_entries(last, answers, aggregation, cx);
+            self.send_new_entries(last, aggregation, cx);
         }
         self.next = last + 1;
 
@@ -274,7 +270,7 @@ impl Replicator {
         if let Some(entries) = shared.into_iter().map(|(_, entries)| entries).reduce(Entries::merge) {
             let is_receiver = |follower: &Progress| members.contains(&follower.member());
             // Retransmissions carry no arm id, so that they never depend on the aggregator.
-            self.send_entries(is_receiver, entries, Shared::default(), aggregation, cx);
+            self.send_entries(is_receiver, entries, 0, aggregation, cx);
         }
     }
 
@@ -288,35 +284,28 @@ impl Replicator {
     }
 
     /// Sends the entries from `next` to `last` to the followers in step.
-    fn send_new_entries(
-        &mut self,
-        last: LogIndex,
-        answers: Vec<ReadIndex>,
-        aggregation: &mut Aggregation,
-        cx: &mut Context<'_>,
-    ) {
+    fn send_new_entries(&mut self, last: LogIndex, aggregation: &mut Aggregation, cx: &mut Context<'_>) {
         let raft = cx.raft;
         for follower in self.followers.iter_mut().filter(|follower| follower.is_in_step()) {
             follower.was_sent(cx.now, last);
         }
         self.commit_notices.note_append(raft.commit(), raft.persisted());
 
-        // Settings may need several datagrams, and the aggregator reads only single ones. Followers
-        // with reads acknowledge directly, because they ask their next question with it.
-        let is_direct = raft.log().settings_since() >= self.next || !answers.is_empty();
+        // Settings may need several datagrams, and the aggregator reads only single ones.
+        let is_direct = raft.log().settings_since() >= self.next;
         let arm = aggregation.arm_for(last, is_direct, cx.now, raft);
         let entries = Entries { range: self.next..=last, bytes_max: usize::MAX };
-        self.send_entries(Progress::is_in_step, entries, Shared { arm, answers }, aggregation, cx);
+        self.send_entries(Progress::is_in_step, entries, arm, aggregation, cx);
     }
 
     /// Sends `entries` to the followers for which `is_receiver` returns true. Normally all of them
     /// share each Append. In mode `raft`, the baseline without multicast, each follower gets its own
-    /// copy.
+    /// copy. `arm` is the aggregator's arm id, or 0 if the acknowledgements go to the leader.
     fn send_entries(
         &self,
         is_receiver: impl Fn(&Progress) -> bool,
         entries: Entries,
-        Shared { arm, answers }: Shared,
+        arm: u64,
         aggregation: &Aggregation,
         cx: &mut Context<'_>,
     ) {
@@ -324,11 +313,7 @@ impl Replicator {
         let brings_body = |index, record: &LogRecord| {
             !is_spread && (index >= self.next || is_retransmitted_with(record, &self.config))
         };
-        let budget = entries_budget(&self.config, cx.out).saturating_sub(answers.len() * READ_INDEX_LEN);
-        let mut appends = entries.into_appends(budget, brings_body, cx.raft);
-        if let Some(last) = appends.last_mut() {
-            last.read_indexes = answers;
-        }
+        let appends = entries.into_appends(entries_budget(&self.config, cx.out), brings_body, cx.raft);
 
         if !is_spread {
             for follower in self.followers.iter().filter(|follower| is_receiver(follower)) {
@@ -348,13 +333,4 @@ impl Replicator {
             }
         }
     }
-}
-
-/// The fields of an Append that are set only in the first transmission of new entries.
-#[derive(Default)]
-struct Shared {
-    /// The id under which the aggregator is set up (armed) to receive the acknowledgements; 0 if
-    /// they go to the leader.
-    arm: u64,
-    answers: Vec<ReadIndex>,
 }

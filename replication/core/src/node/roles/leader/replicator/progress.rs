@@ -30,9 +30,6 @@ pub(crate) struct Progress {
     reach: Reach,
     /// Time of the follower's last acknowledgement in this term.
     heard: Option<Instant>,
-    /// Like `heard`, but without the acknowledgements that only ask for a read index. They show
-    /// that the follower runs, but not that it hears this leader.
-    answered: Option<Instant>,
     /// Time since which the follower has been heard without interruption. It has probably missed
     /// the requests from before that time.
     present_since: Instant,
@@ -70,7 +67,6 @@ impl Progress {
             member,
             reach: Reach::new(),
             heard: None,
-            answered: None,
             present_since: Instant::ZERO,
             matched: 0,
             sent: 0,
@@ -132,7 +128,7 @@ impl Progress {
 
     /// Whether the follower is in step, and has answered this leader within the time `fresh`.
     pub(super) fn keeps_up(&self, now: Instant, fresh: Duration) -> bool {
-        self.in_step && self.answered.is_some_and(|answered| now.since(answered) <= fresh)
+        self.in_step && self.is_fresh(now, fresh)
     }
 
     /// Whether the follower has missed the body of a long request, and has yet to fetch it from
@@ -192,13 +188,6 @@ impl Progress {
         }
 
         self.heard = Some(now);
-        // A client's direct read makes a follower ask for a read index, even if it does not hear this
-        // leader. Failure that this prevents: it is chosen to answer an entry that never reaches it.
-        // Nor does a higher `matched` count: it may be old news, whose first acknowledgement was lost.
-        if ack.read_question == 0 || ack.heartbeat || ack.arrived > 0 {
-            self.answered = Some(now);
-        }
-
         if let Some(is_deaf) = self.reach.acknowledged(ack) {
             log_reach(config.me.node(), self.member.node(), is_deaf);
         }
@@ -280,7 +269,6 @@ impl Progress {
     /// Records that the follower's process has ended.
     pub(super) fn note_exit(&mut self) {
         self.heard = None;
-        self.answered = None;
         self.present_since = Instant::FAR_FUTURE;
         self.fall_out_of_step();
     }

@@ -96,32 +96,6 @@ fn a_replier_was_heard_lately_and_has_less_than_a_window_to_apply() {
 }
 
 #[test]
-fn a_question_for_a_read_index_alone_makes_no_follower_a_replier() {
-    let question = AppendAck { matched: 1, read_question: 1, ..AppendAck::default() };
-    for (ack, can_reply) in [
-        (question, false),
-        (AppendAck { read_question: 0, ..question }, true),
-        (AppendAck { heartbeat: true, ..question }, true),
-        (AppendAck { arrived: 2, ..question }, true),
-        (AppendAck { matched: 2, ..question }, false),
-    ] {
-        let (parts, mut leader) = Parts::leading(|_| {});
-        leader.replicator.note_ack(at(60), at(60), member(2), &ack, parts.replica.raft());
-        assert_eq!(leader.followers().can_reply(at(60), NodeId(2), 1), can_reply, "{ack:?}");
-    }
-}
-
-#[test]
-fn a_question_for_a_read_index_alone_makes_no_follower_a_successor() {
-    for (heartbeat, successor) in [(false, None), (true, Some(member(2)))] {
-        let (parts, mut leader) = Parts::leading(|_| {});
-        let ack = AppendAck { matched: 1, read_question: 1, heartbeat, ..AppendAck::default() };
-        leader.replicator.note_ack(at(60), at(60), member(2), &ack, parts.replica.raft());
-        assert_eq!(leader.followers().successor(at(60), parts.replica.raft()), successor);
-    }
-}
-
-#[test]
 fn a_commit_notice_is_sent_only_if_a_follower_waits_for_it() {
     let notice = (To::Group, Message::CommitNotice(CommitNotice { commit: 2 }));
     for (knows_persisted, is_awaited, expected) in
@@ -136,7 +110,6 @@ fn a_commit_notice_is_sent_only_if_a_follower_waits_for_it() {
         let raft = parts.replica.raft();
         leader.replicator.replicate(
             START,
-            Vec::new(),
             |_, _| is_awaited,
             &mut leader.aggregation,
             &mut Context::new(START, raft, &mut parts.out),

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use crossbeam_channel::{Receiver, Sender, TryRecvError, bounded, select_biased};
-use hovercraft_core::applier::{Applier, ApplyReport, Halt, Route, SLICE, Work};
+use hovercraft_core::applier::{Applier, ApplyReport, ExecutedReads, Halt, Route, SLICE, Work};
 use hovercraft_core::node::StopReason;
 use r2p2::Instant;
 use r2p2::wire::Mark;
@@ -309,10 +309,10 @@ impl ApplyThread {
         let mut new = Progress::of(&mut self.applier, now);
         let (apply_report, halt) = std::mem::replace(&mut self.published, (new.apply_report, new.halt));
         let mut is_urgent = new.digest.is_some() || new.halt != halt || new.apply_report.is_urgent_after(&apply_report);
+        is_urgent |= new.reads.as_ref().is_some_and(ExecutedReads::is_urgent);
         let mut slot = self.shared.progress.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((old, was_urgent)) = slot.take() {
-            // While the state before a panic is restored, the index is lower than before.
-            (new.applied, new.digest) = (new.applied.max(old.applied), new.digest.or(old.digest));
+            new.absorb(old);
             is_urgent |= was_urgent;
         }
         *slot = Some((new, is_urgent));

@@ -1,0 +1,331 @@
+//! The leader's side of [direct reads](crate::node::requests::reads): it confirms its term with a
+//! quorum, and only then releases a read index (protocol.md §5.8).
+
+use std::collections::{BTreeMap, VecDeque};
+use std::time::Duration;
+
+use r2p2::Instant;
+
+use super::replicator::Followers;
+use crate::consensus::Consensus;
+use crate::id::{LogIndex, MemberId};
+use crate::message::{Message, ReadIndex, ReadQuery, ReadRound};
+use crate::node::context::Context;
+use crate::node::output::Outbox;
+use crate::node::output::status::Queue;
+
+/// Time after which an unconfirmed round no longer delays the next one.
+const ROUND_TIMEOUT: Duration = Duration::from_millis(2);
+
+/// Limit on the queries that wait for a quorum. It allows for nine nodes with a round trip of a second.
+const QUERIES_MAX: usize = 4608;
+
+/// The queries for a read index that this leader has not answered yet, and the rounds that confirm them.
+#[derive(Debug)]
+pub(crate) struct ReadIndexes {
+    me: MemberId,
+    /// Oldest first.
+    waiting: VecDeque<Waiting>,
+    /// The latest round that has started; 0 before the first.
+    round: u64,
+    /// When that round times out; `None` once a quorum has confirmed it.
+    round_deadline: Option<Instant>,
+    /// The latest round that each follower has confirmed.
+    confirmed: BTreeMap<MemberId, u64>,
+    /// The highest read index of any query. It is beyond the log while a read waits for a new entry.
+    highest: LogIndex,
+    /// The highest read index that a follower was sent.
+    sent: LogIndex,
+    /// The last empty entry that was proposed for reads.
+    proposed: LogIndex,
+}
+
+#[derive(Debug)]
+struct Waiting {
+    from: MemberId,
+    /// The first round that starts after the query arrived.
+    round: u64,
+    reply: ReadIndex,
+}
+
+impl ReadIndexes {
+    pub(super) fn new(me: MemberId) -> Self {
+        Self {
+            me,
+            waiting: VecDeque::new(),
+            round: 0,
+            round_deadline: None,
+            confirmed: BTreeMap::new(),
+            highest: 0,
+            sent: 0,
+            proposed: 0,
+        }
+    }
+
+    /// Notes the read index for a query that the `process` of `from` has made. `time` is the log time.
+    pub(super) fn handle_query(
+        &mut self,
+        from: MemberId,
+        process: u32,
+        query: ReadQuery,
+        time: Instant,
+        cx: &mut Context<'_>,
+    ) {
+        // The commit index would be too low, because a follower can commit a write and answer it
+        // before this leader knows.
+        let last = if mutated!(CommitIndexAsReadIndex) { cx.raft.commit() } else { cx.raft.log().last() };
+        let index = last + u64::from(query.needs_entry);
+        self.highest = self.highest.max(index);
+
+        let round = self.round + u64::from(!mutated!(RoundBeforeRead));
+        let reply = ReadIndex { node: from.node(), process, query: query.number, index, time };
+        let mut of_next_round = self.waiting.iter_mut().rev().take_while(|waiting| waiting.round == round);
+        if let Some(earlier) = of_next_round.find(|waiting| waiting.from == from && waiting.reply.process == process) {
+            let query = query.number.max(earlier.reply.query);
+            earlier.reply = ReadIndex { query, index: index.max(earlier.reply.index), ..reply };
+            return;
+        }
+
+        if self.waiting.len() == QUERIES_MAX {
+            self.waiting.pop_front();
+            cx.counters().read_queries_dropped_full += 1;
+        }
+        self.waiting.push_back(Waiting { from, round, reply });
+    }
+
+    /// Records that `from` was still in this leader's term after `round` had started.
+    pub(crate) fn handle_confirmation(&mut self, from: MemberId, round: u64, out: &mut Outbox) {
+        if guard!("confirmation-of-future-round", round > self.round) {
+            out.counters_mut().peer_messages_ignored_unexpected += 1;
+            return;
+        }
+        let confirmed = self.confirmed.entry(from).or_default();
+        *confirmed = round.max(*confirmed);
+    }
+
+    /// Answers the queries that a quorum has confirmed, and starts a round for the others if
+    /// `may_start_round` allows it. Returns the reply to this node's own query.
+    pub(super) fn advance(
+        &mut self,
+        may_start_round: impl FnOnce() -> bool,
+        followers: &Followers,
+        cx: &mut Context<'_>,
+    ) -> Option<ReadIndex> {
+        let mut replies = self.release(cx.raft);
+        let own = replies.iter().position(|reply| reply.node == self.me.node()).map(|at| replies.swap_remove(at));
+        self.sent = replies.iter().map(|reply| reply.index).fold(self.sent, LogIndex::max);
+
+        if self.is_confirmed(self.round, self.me, cx.raft) || self.round_deadline.is_some_and(|at| at <= cx.now) {
+            self.round_deadline = None;
+        }
+        let mut round = None;
+        if self.round_deadline.is_none() && self.needs_round() && may_start_round() {
+            self.round += 1;
+            self.round_deadline = Some(cx.now + ROUND_TIMEOUT);
+            cx.counters().read_rounds_started += 1;
+            round = Some(self.round);
+        }
+
+        let only_receiver = match (round, &replies[..]) {
+            (None, []) => return own,
+            (None, [reply]) => Some(reply.node),
+            _ => None,
+        };
+        let message = Message::ReadRound(ReadRound { round, commit: cx.raft.commit(), replies });
+        match only_receiver {
+            Some(node) => cx.send(node, &message),
+            None => followers.send_to_group(&message, cx),
+        }
+        own
+    }
+
+    /// Removes the confirmed queries, and returns the reply to the latest one of each node.
+    fn release(&mut self, raft: &Consensus) -> Vec<ReadIndex> {
+        let mut replies: Vec<ReadIndex> = Vec::new();
+        let mut waiting = std::mem::take(&mut self.waiting);
+        waiting.retain(|&Waiting { from, round, reply }| {
+            if !self.is_confirmed(round, from, raft) && !mutated!(ReadIndexBeforeQuorum) {
+                return true;
+            }
+            match replies.iter_mut().find(|other| other.node == reply.node) {
+                Some(other) if other.process == reply.process && other.query > reply.query => {}
+                Some(other) => *other = reply,
+                None => replies.push(reply),
+            }
+            false
+        });
+        self.waiting = waiting;
+        replies
+    }
+
+    /// Whether a quorum has confirmed `round`, for a query of `asker`.
+    ///
+    /// The asker counts without a round, because its query shows that it was in this term after its
+    /// reads had arrived. So with three voters, a follower's query is answered immediately.
+    fn is_confirmed(&self, round: u64, asker: MemberId, raft: &Consensus) -> bool {
+        let has_confirmed =
+            |id| id == self.me || id == asker || self.confirmed.get(&id).is_some_and(|confirmed| *confirmed >= round);
+        let membership = raft.membership();
+        if mutated!(HalfOfJointConfirms) {
+            return 2 * membership.incoming().filter(|id| has_confirmed(*id)).count() > membership.incoming().count();
+        }
+        membership.is_quorum(has_confirmed)
+    }
+
+    fn needs_round(&self) -> bool {
+        self.waiting.back().is_some_and(|latest| latest.round > self.round)
+    }
+
+    /// Whether any query waits for a quorum.
+    pub(crate) fn has_queries(&self) -> bool {
+        !self.waiting.is_empty()
+    }
+
+    /// When a round that is being held back by its predecessor starts at the latest.
+    pub(crate) fn next_round(&self) -> Option<Instant> {
+        self.round_deadline.filter(|_| self.needs_round())
+    }
+
+    /// Whether a read waits for an entry that is not in the log yet.
+    pub(crate) fn awaits_entry(&self, raft: &Consensus) -> bool {
+        self.highest > raft.log().last()
+    }
+
+    /// Whether the leader should propose an empty entry for reads now. Only one is in flight at a
+    /// time, so that many reads share the next one.
+    pub(crate) fn is_entry_due(&self, raft: &Consensus) -> bool {
+        self.awaits_entry(raft) && self.proposed <= raft.commit()
+    }
+
+    /// Records that the empty entry at `index` was proposed for reads.
+    pub(crate) fn entry_proposed(&mut self, index: LogIndex) {
+        self.proposed = index;
+    }
+
+    /// Whether a follower that was `told` one commit index needs `commit` to answer its reads.
+    ///
+    /// Only the highest read index counts, so reads with a lower one may wait for that too.
+    pub(super) fn is_commit_awaited(&self, told: LogIndex, commit: LogIndex) -> bool {
+        told < self.sent && self.sent <= commit
+    }
+
+    /// Forgets the confirmations of nodes that are no longer among the `members`.
+    pub(super) fn set_members(&mut self, members: &[MemberId]) {
+        self.confirmed.retain(|id, _| members.contains(id));
+    }
+
+    pub(super) fn queue(&self) -> Queue {
+        Queue::new("queries for a read index", self.waiting.len(), QUERIES_MAX)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::Leader;
+    use super::*;
+    use crate::node::context::context;
+    use crate::node::fixture::*;
+
+    struct Fixture {
+        parts: Parts,
+        leader: Leader,
+    }
+
+    impl Fixture {
+        fn new() -> Self {
+            let (mut parts, leader) = Parts::leading(|_| {});
+            parts.sent();
+            Self { parts, leader }
+        }
+
+        fn ask(&mut self, node: u16, number: u64, needs_entry: bool) {
+            let query = ReadQuery { number, needs_entry };
+            self.leader.handle_read_query(member(node), 7, query, context!(self.parts, START));
+        }
+
+        fn confirm(&mut self, node: u16, round: u64) {
+            self.leader.read_indexes_mut().handle_confirmation(member(node), round, &mut self.parts.out);
+        }
+
+        /// Returns the number of the leader's own query that is answered, and the message that it sends.
+        fn advance(&mut self, now: Instant) -> (Option<u64>, Option<ReadRound>) {
+            let own = self.leader.advance_reads(context!(self.parts, now));
+            let sent = self.parts.sent().pop().map(|(_, message)| match message {
+                Message::ReadRound(round) => round,
+                other => panic!("unexpected {other:?}"),
+            });
+            (own.map(|reply| reply.query), sent)
+        }
+    }
+
+    #[test]
+    fn only_a_round_that_started_after_the_query_confirms_it() {
+        let mut f = Fixture::new();
+        f.ask(1, 1, false);
+        assert_eq!(f.advance(START).1.unwrap().round, Some(1));
+        f.ask(1, 2, false);
+        assert_eq!(f.advance(START), (None, None), "one round is in flight at a time");
+
+        f.confirm(2, 1);
+        let (own, sent) = f.advance(START);
+        assert_eq!((own, sent.unwrap().round), (Some(1), Some(2)));
+        f.confirm(3, 1);
+        assert_eq!(f.advance(START), (None, None));
+        f.confirm(3, 2);
+        assert_eq!(f.advance(START), (Some(2), None));
+    }
+
+    #[test]
+    fn a_round_that_has_not_started_cannot_be_confirmed() {
+        let mut f = Fixture::new();
+        f.confirm(2, 1);
+        f.ask(1, 1, false);
+        assert_eq!(f.advance(START).0, None);
+    }
+
+    #[test]
+    fn a_follower_of_three_gets_the_last_index_without_a_round() {
+        let mut f = Fixture::new();
+        f.parts.extend(blanks(2));
+        f.ask(2, 1, false);
+
+        let sent = f.advance(START).1.unwrap();
+        assert_eq!((sent.round, sent.replies[0].index), (None, 3));
+        assert!(sent.commit < 3);
+    }
+
+    #[test]
+    fn a_lost_round_delays_the_next_one_only_until_its_timeout() {
+        let mut f = Fixture::new();
+        f.ask(1, 1, false);
+        f.advance(START);
+        assert_eq!(f.leader.read_indexes().next_round(), None, "a round is never retransmitted");
+
+        f.ask(1, 2, false);
+        assert_eq!(f.leader.read_indexes().next_round(), Some(at(2)));
+        assert_eq!(f.advance(at(2)).1.unwrap().round, Some(2));
+        f.confirm(2, 2);
+        assert_eq!(f.advance(at(2)), (Some(2), None));
+    }
+
+    #[test]
+    fn a_leader_that_hears_no_quorum_starts_no_round() {
+        let mut f = Fixture::new();
+        f.ask(1, 1, false);
+        assert_eq!(f.advance(at(1000)), (None, None));
+    }
+
+    #[test]
+    fn reads_that_need_the_time_share_one_empty_entry_in_flight() {
+        let mut f = Fixture::new();
+        f.ask(2, 1, true);
+        assert_eq!(f.advance(START).1.unwrap().replies[0].index, 2);
+        assert!(f.leader.read_indexes().is_entry_due(f.parts.replica.raft()));
+
+        f.parts.extend(blanks(1));
+        f.leader.read_indexes_mut().entry_proposed(2);
+        f.ask(3, 1, true);
+        let (indexes, raft) = (f.leader.read_indexes(), f.parts.replica.raft());
+        assert!(indexes.awaits_entry(raft) && !indexes.is_entry_due(raft));
+    }
+}
