@@ -54,8 +54,8 @@ pub struct ClientOptions {
     pub packet_max: usize,
     /// Replication mode of the group. It determines where the client first sends a request.
     pub mode: Mode,
-    /// Whether reads go to single nodes while the client or the group is busy. Such a read needs no
-    /// entry in the log. It has no effect in the modes `raft` and `unreplicated`.
+    /// Whether reads may skip the log, so that they sync no disk and spread over the nodes.
+    /// It has no effect in the modes `raft` and `unreplicated`.
     pub direct_reads: bool,
     /// Whether operations that are queued at the same time are batched into one request (a bundle).
     /// Set `false` only to measure the protocol of the HovercRaft paper.

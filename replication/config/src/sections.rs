@@ -305,7 +305,7 @@ section! {
     pub struct ClientSection as client {
         /// Time after which a call without a reply fails, in milliseconds.
         pub operation_timeout_ms: u64 = 10_000, range 1..=HOUR_MS;
-        /// Under load, sends reads to single nodes. With `false` all pass through the log, as in the paper.
+        /// Lets reads skip the log. With `false` each has an entry, as in the paper.
         pub direct_reads: bool = true, see "../operations/overload.md#direct-reads";
     }
 }

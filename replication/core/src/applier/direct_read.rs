@@ -1,4 +1,4 @@
-//! [Direct reads](crate::node) as the applier sees them (protocol.md §5.8).
+//! Direct reads as the applier sees them (protocol.md §5.8).
 
 use bytes::Bytes;
 use r2p2::Instant;
