@@ -169,6 +169,11 @@ impl Outbox {
         }
     }
 
+    /// Whether [`Self::apply`] drops any work at present.
+    pub(crate) fn is_withholding(&self) -> bool {
+        self.withholds_work || self.withholds_replies
+    }
+
     /// Sets whether committed entries and other work for the state machine are dropped instead of
     /// executed. This is used when this replica's state has diverged from the others. Clients then
     /// retransmit, and get their replies from another node.

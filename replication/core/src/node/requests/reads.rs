@@ -62,6 +62,8 @@ pub(crate) struct Reads {
 #[derive(Debug)]
 struct Asked {
     query: ReadQuery,
+    /// Whether one of these reads needs a new entry. The query may also ask for one for earlier reads.
+    needs_entry: bool,
     since: Instant,
     reads: Vec<DirectRead>,
 }
@@ -136,6 +138,11 @@ impl Reads {
     /// given. Returns their number.
     #[inline]
     pub(crate) fn dispatch(&mut self, last_entry: LogIndex, out: &mut Outbox) -> u64 {
+        // Only the applier's report frees the slot of a read, so a read that it never gets would leak.
+        if self.indexed.is_empty() || guard!("read-of-withheld-state", out.is_withholding()) {
+            return 0;
+        }
+
         let before = self.last_dispatched;
         let is_ready = |indexed: &mut Indexed| !guard!("read-before-its-index", indexed.index > last_entry);
         for Indexed { leader_time, reads, .. } in self.indexed.extract_if(.., is_ready) {
@@ -226,11 +233,11 @@ impl Reads {
         }
 
         // The reply will answer the earlier queries too.
-        let needs_entry =
-            std::mem::take(&mut self.needs_entry) || self.asked.iter().any(|asked| asked.query.needs_entry);
+        let needs_entry = std::mem::take(&mut self.needs_entry);
+        let any_needs_entry = needs_entry || self.asked.iter().any(|asked| asked.needs_entry);
         self.last_query += 1;
-        let query = ReadQuery { number: self.last_query, needs_entry };
-        self.asked.push_back(Asked { query, since: cx.now, reads: std::mem::take(&mut self.fresh) });
+        let query = ReadQuery { number: self.last_query, needs_entry: any_needs_entry };
+        self.asked.push_back(Asked { query, needs_entry, since: cx.now, reads: std::mem::take(&mut self.fresh) });
         cx.counters().read_indexes_requested += 1;
         Some(query)
     }
@@ -296,8 +303,8 @@ impl Reads {
             self.needs_entry |= leader_time.is_none();
             self.fresh.extend(reads);
         }
-        for Asked { query, reads, .. } in self.asked.drain(..) {
-            self.needs_entry |= query.needs_entry;
+        for Asked { needs_entry, reads, .. } in self.asked.drain(..) {
+            self.needs_entry |= needs_entry;
             self.fresh.extend(reads);
         }
     }
@@ -431,6 +438,33 @@ mod tests {
         assert_eq!(f.ask(at(2)), Some(ReadQuery { number: 3, needs_entry: true }));
         f.answer(3, 2);
         assert_eq!(f.dispatch(2).iter().map(|read| read.leader_time).collect::<Vec<_>>(), [None, None]);
+    }
+
+    #[test]
+    fn overlapping_queries_stop_asking_for_entries_once_the_postponed_read_is_answered() {
+        let mut f = Fixture::new();
+        f.admit(START);
+        f.reads.needs_entry = true;
+        f.ask(START);
+        f.admit(at(2));
+        f.ask(at(2));
+
+        f.answer(1, 2);
+        f.admit(at(4));
+        assert_eq!(f.ask(at(4)), Some(ReadQuery { number: 3, needs_entry: false }));
+    }
+
+    #[test]
+    fn reads_wait_while_the_applier_would_not_get_them() {
+        let mut f = Fixture::new();
+        f.admit(START);
+        f.ask(START);
+        f.answer(1, 1);
+
+        f.parts.out.withhold_work(true);
+        assert_eq!(f.dispatch(1), []);
+        f.parts.out.withhold_work(false);
+        assert_eq!(f.dispatch(1).len(), 1);
     }
 
     #[test]

@@ -18,7 +18,7 @@ use crate::{Address, Instant};
 pub(crate) use paths::Paths;
 
 use group_loss::GroupLoss;
-use readers::Readers;
+use readers::{Readers, SPARED_FOR};
 
 /// Queueing delay, as reported in a node's reply, at or above which the client considers the nodes
 /// busy. A single client alone causes no such delay.
@@ -30,6 +30,10 @@ const LOADED_FOR: Duration = Duration::from_secs(1);
 /// cost is its response time plus this multiple of that delay. Response time alone cannot identify
 /// a busy leader, because reads on followers wait for the leader too.
 const LOAD_WEIGHT: u32 = 16;
+
+/// Number of consecutive timeouts after which single reads go through the log for [`SPARED_FOR`]. One
+/// timeout is not enough, because the read may only have waited for a slow write.
+const GROUP_READ_TIMEOUTS_MAX: u32 = 3;
 
 /// How the client sends a read that needs no log entry (protocol.md §5.8).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -50,6 +54,11 @@ pub(crate) struct Routing {
     group_loss: GroupLoss,
     /// Time until which the client considers the nodes busy, because a reply has reported load.
     loaded_until: Instant,
+    /// Consecutive timeouts of reads on [`Path::AnyReader`].
+    group_read_timeouts: u32,
+    /// Until then that path is avoided. Only a durable leader takes such reads, and it may not hear this
+    /// client.
+    logs_single_reads_until: Instant,
 }
 
 impl Routing {
@@ -61,6 +70,8 @@ impl Routing {
             readers: Readers::new(nodes, first_reader),
             group_loss: GroupLoss::new(),
             loaded_until: Instant::ZERO,
+            group_read_timeouts: 0,
+            logs_single_reads_until: Instant::ZERO,
         }
     }
 
@@ -90,7 +101,9 @@ impl Routing {
         let (target, path) = match (reader, sticky) {
             (Some(node), _) => (Target::Address(node), Path::Reader(node)),
             (None, Some(node)) => (Target::Address(node), Path::Sticky(node)),
-            (None, None) if direct == Some(DirectRead::ToGroup) => (Target::Group, Path::AnyReader),
+            (None, None) if direct == Some(DirectRead::ToGroup) && now >= self.logs_single_reads_until => {
+                (Target::Group, Path::AnyReader)
+            }
             (None, None) => (Target::Group, Path::Full),
         };
         let to_each =
@@ -133,6 +146,9 @@ impl Routing {
             let took =
                 (request.path() == Path::Reader(from)).then(|| now.since(request.first_sent()) + load * LOAD_WEIGHT);
             self.readers.answered(now, from, took);
+            if request.path() == Path::AnyReader {
+                self.group_read_timeouts = 0;
+            }
         }
         // The node that answers a direct read need not be the leader, so it does not become the
         // sticky node.
@@ -193,7 +209,13 @@ impl Routing {
         match request.path() {
             Path::Sticky(node) => self.not_leader(node),
             Path::Reader(node) => self.readers.timed_out(now, node, request.first_sent()),
-            Path::AnyReader | Path::Full => {}
+            Path::AnyReader => {
+                self.group_read_timeouts = self.group_read_timeouts.saturating_add(1);
+                if self.group_read_timeouts >= GROUP_READ_TIMEOUTS_MAX {
+                    self.logs_single_reads_until = now + SPARED_FOR;
+                }
+            }
+            Path::Full => {}
         }
     }
 
@@ -263,6 +285,22 @@ mod tests {
         assert!(!routing.sees_load(NOW));
         routing.answered(NOW, NODES[1], LOAD_MIN, &write(), &config);
         assert!(routing.sees_load(NOW + LOADED_FOR / 2) && !routing.sees_load(NOW + LOADED_FOR));
+    }
+
+    #[test]
+    fn single_reads_go_through_the_log_for_a_while_after_several_timeouts() {
+        let config = ClientConfig { nodes: NODES.to_vec(), direct_reads: true, ..ClientConfig::default() };
+        let mut routing = Routing::new(&NODES, 0);
+        let mut time_out = |now| {
+            let mut request = write();
+            let path = routing.choose(now, Ticket(0), &request, Some(DirectRead::ToGroup), &[], &config).path;
+            request.sent(now, path, false);
+            routing.timed_out(now, &request);
+            path
+        };
+
+        let paths = [NOW, NOW, NOW, NOW, NOW + SPARED_FOR].map(&mut time_out);
+        assert_eq!(paths, [Path::AnyReader, Path::AnyReader, Path::AnyReader, Path::Full, Path::AnyReader]);
     }
 
     #[test]

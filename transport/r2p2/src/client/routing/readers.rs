@@ -5,7 +5,7 @@ use std::time::Duration;
 use crate::{Address, Instant};
 
 /// Time for which a node that has stopped answering gets no direct reads (reads sent to it alone).
-const SPARED_FOR: Duration = Duration::from_secs(1);
+pub(super) const SPARED_FOR: Duration = Duration::from_secs(1);
 
 /// Limit on the ratio between the shares of reads that two nodes get. The slowest node still gets
 /// some reads, which show when it has become faster.

@@ -48,7 +48,7 @@ fn direct_reads_go_to_single_nodes_and_after_a_timeout_to_the_group() {
 }
 
 #[test]
-fn a_lone_read_goes_through_the_log_unless_the_servers_have_a_queue() {
+fn a_single_read_goes_to_the_group_unless_the_servers_have_a_queue() {
     let mut world = World::open(ClientConfig { direct_reads: true, single_reads_to_group: true, ..config() });
     world.read("r");
     let lone = world.only_sent();
