@@ -359,9 +359,6 @@ fn compare<M: Model, Part: Ord + fmt::Debug>(
                 None => history.executed(ticket, *at),
             },
             Some((at, Outcome::ReplyGone | Outcome::ServiceError(_))) => history.executed(ticket, *at),
-            // An unanswered read needs no position in the order. Its index may be that of an
-            // identical read from before its call, which would make the order useless as a proof.
-            _ if operation.is_read => continue,
             // The outcome is unknown. Also if the session has expired, an earlier copy may have
             // been executed before.
             _ => {}
@@ -371,7 +368,8 @@ fn compare<M: Model, Part: Ord + fmt::Debug>(
     }
     let mut undecided = Verdict::Clean;
     for (part, (history, mut order)) in parts {
-        order.sort_unstable_by_key(|(index, is_read, _)| (*index, *is_read));
+        // Reads at the same index must stay in the order of their calls.
+        order.sort_by_key(|(index, is_read, _)| (*index, *is_read));
         let order: Vec<_> = order.into_iter().map(|(.., ticket)| ticket).collect();
         let verdict = linearizability::check_in_order::<M>(&history, &order, budget).verdict;
         match verdict {
@@ -431,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unanswered_read_does_not_spoil_the_proof_by_log_order() {
+    fn reads_without_an_index_do_not_spoil_the_proof_by_log_order() {
         // The log has six concurrent appends in the reverse order of their calls.
         let mut operations = vec![operation(0, 0, b"", Outcome::Ok(Bytes::new()))];
         let mut indices = vec![Some(0)];
@@ -442,9 +440,10 @@ mod tests {
         operations.push(operation(0, 20, b"", Outcome::Ok(Bytes::from_static(&[6, 5, 4, 3, 2, 1]))));
         indices.push(Some(6));
 
-        // A read without a reply gets the index of the first identical read.
-        operations.push(operation(0, 30, b"", Outcome::Unknown));
-        indices.push(Some(0));
+        // The reply to a sessionless read names no index.
+        operations.push(operation(0, 30, b"", Outcome::Ok(Bytes::from_static(&[6, 5, 4, 3, 2, 1]))));
+        operations.push(operation(0, 40, b"", Outcome::Unknown));
+        indices.extend([None, None]);
 
         let read = |operation: &Operation| Some(((), operation.request.clone()));
         let answer = |reply: &Bytes| Some(reply.clone());

@@ -41,3 +41,16 @@ impl Model for Sum {
         reply.checked_sub(*amount)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The run has sessionless reads, and about 30 concurrent additions whose replies are lost.
+    #[test]
+    fn the_log_order_proves_a_history_that_is_too_hard_for_the_search() {
+        let simulation = simulation().without_search();
+        let case = simulation.parse("--seed 18442243478810944446").unwrap();
+        assert_eq!(simulation.run(&case).verdict.to_string(), "clean");
+    }
+}

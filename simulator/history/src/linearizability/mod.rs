@@ -19,6 +19,7 @@
 
 mod bits;
 mod certificate;
+mod completion;
 mod excerpt;
 pub mod increments;
 pub mod kv;
@@ -218,9 +219,14 @@ pub fn check<M: Model>(history: &History<M::Op, M::Ret>, budget: u64) -> Report 
 /// Checks a history for which the caller knows the order in which the operations took effect. If
 /// that order proves the history linearizable, no search is needed, however many outcomes are
 /// unknown. Otherwise the order is ignored, and the search decides alone.
+///
+/// `order` may omit operations that change nothing, such as reads. Omit them rather than guess their
+/// position: one wrong position spoils the proof, and no search can order dozens of concurrent
+/// writes whose replies are lost. For a counter, that is the subset sum problem.
 pub fn check_in_order<M: Model>(history: &History<M::Op, M::Ret>, order: &[Ticket], budget: u64) -> Report {
     let operations: Vec<_> = history.operations().collect();
-    if certificate::replay::<M>(&operations, &history.places(order)).is_err() {
+    let order = completion::complete::<M>(&operations, &history.places(order));
+    if certificate::replay::<M>(&operations, &order).is_err() {
         return check::<M>(history, budget);
     }
     Report { partitions: 1, ..Report::unchecked(history) }

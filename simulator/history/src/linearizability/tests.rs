@@ -196,6 +196,24 @@ fn a_failure_names_the_operation() {
     );
 }
 
+/// Checks `operations` with a budget of 0, given the positions of some of them in their order.
+fn is_proven_by<M: Model>(operations: impl IntoIterator<Item = Operation<M::Op, M::Ret>>, order: &[usize]) -> bool {
+    let order: Vec<_> = order.iter().copied().map(Ticket).collect();
+    check_in_order::<M>(&operations.into_iter().collect(), &order, 0).verdict.is_linearizable()
+}
+
+#[test]
+fn an_order_of_the_writes_needs_no_search_for_the_reads() {
+    let writes = || [write(1, 0, 100), write(2, 0, 100), write(1, 0, 100)].into_iter();
+    // The last read would be correct after the first write too, but must follow the read of 2.
+    let reads = [read(1, 14, 15), read(2, 12, 13), read(1, 10, 11), read(0, 0, 200), read(1, 101, 102)];
+    assert!(is_proven_by::<Register>(writes().chain(reads), &[0, 1, 2]));
+
+    let stale = [read(1, 10, 11), read(0, 12, 13)];
+    assert!(!is_proven_by::<Register>(writes().chain(stale), &[0, 1, 2]));
+    assert!(!is_proven_by::<Register>(writes().chain([read(2, 101, 102)]), &[0, 1, 2]));
+}
+
 /// A register with every kind of operation that a model can have: blind writes, reads, failed and
 /// successful comparisons, sums.
 struct Busy;
@@ -335,5 +353,16 @@ proptest! {
             Verdict::NotLinearizable(violation) => prop_assert!(!expected, "{}", violation.excerpt),
             Verdict::Undecided(_) => prop_assert!(false, "undecided after {} states", report.explored),
         }
+    }
+
+    #[test]
+    fn a_proof_without_its_reads_is_completed(operations in busy_operations()) {
+        let expected = some_order_explains(&operations, 0, Busy::init());
+        let operations: Vec<_> = operations.iter().collect();
+        let mut order = check_part::<Busy>(None, &operations, BUDGET_DEFAULT).order;
+        order.retain(|&index| !Busy::observes_only(&operations[index].input, operations[index].output.as_ref()));
+
+        let completed = completion::complete::<Busy>(&operations, &order);
+        prop_assert_eq!(certificate::replay::<Busy>(&operations, &completed).is_ok(), expected);
     }
 }

@@ -246,23 +246,19 @@ fn against_real_time(plan: &Plan, operations: &[Operation]) -> Option<String> {
 
 /// Returns for each operation the index at which it was executed, if any. Identical writes without
 /// a reply get, in the order of their submission, the indices of their request that no reply has
-/// named.
+/// named. A read has an index only if its reply names one, because identical reads are executed at
+/// many indices.
 pub(crate) fn indices(log: &Executed, operations: &[Operation]) -> Vec<Option<LogIndex>> {
     let mut left: BTreeMap<&Bytes, VecDeque<LogIndex>> = BTreeMap::new();
-    for operation in operations {
-        left.entry(&operation.request).or_insert_with(|| log.indices(&operation.request).collect());
-    }
     for operation in operations.iter().filter(|operation| !operation.is_read) {
-        if let (Some(index), Some(left)) = (operation.index, left.get_mut(&operation.request)) {
-            left.retain(|left| *left != index);
-        }
+        let left = left.entry(&operation.request).or_insert_with(|| log.indices(&operation.request).collect());
+        left.retain(|index| Some(*index) != operation.index);
     }
     let place = |operation: &Operation| {
-        if operation.index.is_some() || operation.is_refused() {
+        if operation.index.is_some() || operation.is_read || operation.is_refused() {
             return operation.index;
         }
-        let left = left.get_mut(&operation.request)?;
-        if operation.is_read { left.front().copied() } else { left.pop_front() }
+        left.get_mut(&operation.request)?.pop_front()
     };
     operations.iter().map(place).collect()
 }
