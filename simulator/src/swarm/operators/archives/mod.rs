@@ -51,6 +51,9 @@ pub struct Archiving {
     leaders: Leaders,
     /// For each cluster: the entry up to which the archiver has claimed that it can be recovered.
     claimed: BTreeMap<ClusterId, LogIndex>,
+    /// Whether to check the claims after the last event of this poll. One poll can have a new claim and
+    /// then a pruning that deletes a replaced cluster. A check between these two events would see the
+    /// pruned disk, but still demand the entries of that cluster.
     are_claims_due: bool,
 }
 
@@ -191,7 +194,6 @@ impl Archiving {
         for event in events {
             self.handle(world, event);
         }
-        // The disk already reflects all of the events, so a check between them could miss a pruning.
         if std::mem::take(&mut self.are_claims_due) {
             self.check_claims(world, &self.list());
         }
