@@ -1,5 +1,7 @@
 //! Helpers shared by the tests of whole clusters.
 
+mod hooks;
+
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -8,6 +10,8 @@ use hovercraft_core::{LogIndex, Term, Timing};
 use r2p2::client::{Class, Completion, Outcome, Ticket};
 use simulator::registers::{Request, decode_reply};
 use simulator::{Latency, Registers, World, WorldConfig};
+
+pub(crate) use self::hooks::{Hooked, Hooks};
 
 pub(crate) type Cluster = World;
 

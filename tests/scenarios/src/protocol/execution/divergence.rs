@@ -3,14 +3,13 @@
 use std::cell::Cell;
 
 use bytes::Bytes;
-use hovercraft_core::service::BoxError;
-use hovercraft_core::{Class, Context, QueryContext, Reply, StateMachine};
+use hovercraft_core::{Context, Reply, StateMachine};
 use lab::Scenario;
 use simulator::Registers;
 use simulator::registers::Request::Add;
 use simulator::world::Program;
 
-use crate::common::{MS, SECOND};
+use crate::common::{Hooked, Hooks, MS, SECOND};
 
 /// The register that the bug changes.
 const DAMAGED: u64 = 9;
@@ -19,7 +18,7 @@ const DAMAGED: u64 = 9;
 fn a_diverged_follower_fetches_a_fresh_state() {
     for (durable, loss) in [(false, 0.0), (true, 0.0), (false, 0.1), (true, 0.1)] {
         let setup = Scenario::cluster(3).with(|config| (config.node.durable, config.network.loss) = (durable, loss));
-        let mut s = setup.of(Buggy::default);
+        let mut s = setup.of(Hooked::<Buggy>::default);
         let [leader, bad, good] = s.cast();
         damage(&mut s, &[bad]);
         until_repaired(&mut s, bad);
@@ -35,7 +34,7 @@ fn a_diverged_follower_fetches_a_fresh_state() {
 
 #[test]
 fn a_busy_group_repairs_two_replicas_of_five_and_loses_no_write() {
-    let mut s = Scenario::cluster(5).of(Buggy::default);
+    let mut s = Scenario::cluster(5).of(Hooked::<Buggy>::default);
     let [leader, follower, ..] = s.cast::<5>();
     damage(&mut s, &[leader, follower]);
     for count in 1..=500 {
@@ -48,7 +47,7 @@ fn a_busy_group_repairs_two_replicas_of_five_and_loses_no_write() {
 
 #[test]
 fn a_wrong_reply_is_found_without_a_state_hash() {
-    let mut s = Scenario::cluster(3).of(|| Buggy { has_no_hash: true, ..Buggy::default() });
+    let mut s = Scenario::cluster(3).of(|| Hooked::new(Buggy { has_no_hash: true, ..Buggy::default() }));
     let [_, bad, _] = s.cast();
     damage(&mut s, &[bad]);
     s.run_for(SECOND);
@@ -62,7 +61,7 @@ fn a_wrong_reply_is_found_without_a_state_hash() {
 
 #[test]
 fn a_diverged_leader_transfers_leadership() {
-    let mut s = Scenario::cluster(3).of(Buggy::default);
+    let mut s = Scenario::cluster(3).of(Hooked::<Buggy>::default);
     let leader = s.elect();
     damage(&mut s, &[leader]);
     s.until_another_leads(leader);
@@ -71,14 +70,14 @@ fn a_diverged_leader_transfers_leadership() {
 
 #[test]
 fn a_diverged_replica_answers_nothing() {
-    let mut s = Scenario::cluster(3).of(Buggy::default);
+    let mut s = Scenario::cluster(3).of(Hooked::<Buggy>::default);
     let [leader, _, _] = s.cast();
     s.add(1, 1);
     // The client retransmits an executed write, which the leader would answer from its cache.
     let lost = s.lose("response");
     let transfers = s.lose("timeout_now");
     s.node_mut(leader).exempt_state();
-    s.service::<Buggy>(leader).error.set(1);
+    s.service::<Hooked<Buggy>>(leader).hooks.error.set(1);
     s.client(0).begin(Add(1, 1));
     until_diverged(&mut s, leader);
     s.stop(&lost);
@@ -92,7 +91,7 @@ fn a_diverged_replica_answers_nothing() {
 
 #[test]
 fn a_diverged_replica_still_counts_for_the_quorum() {
-    let mut s = Scenario::cluster(3).of(Buggy::default);
+    let mut s = Scenario::cluster(3).of(Hooked::<Buggy>::default);
     let [leader, bad, _] = s.cast();
     let chunks = s.lose("snapshot_chunk");
     damage(&mut s, &[bad]);
@@ -105,7 +104,7 @@ fn a_diverged_replica_still_counts_for_the_quorum() {
 
 #[test]
 fn a_diverged_replica_serves_no_snapshot() {
-    let mut s = Scenario::cluster(5).durable().of(Buggy::default);
+    let mut s = Scenario::cluster(5).durable().of(Hooked::<Buggy>::default);
     let [_, bad, worse, ..] = s.cast::<5>();
     let hashes = s.lose("state_hash");
     damage(&mut s, &[bad, worse]);
@@ -128,7 +127,7 @@ fn a_diverged_replica_serves_no_snapshot() {
 
 #[test]
 fn without_a_majority_replicas_only_report() {
-    let mut s = Scenario::cluster(3).of(Buggy::default);
+    let mut s = Scenario::cluster(3).of(Hooked::<Buggy>::default);
     let all = s.cast::<3>();
     damage(&mut s, &all);
     s.run_for(3 * SECOND);
@@ -141,7 +140,7 @@ fn without_a_majority_replicas_only_report() {
 
 #[test]
 fn an_operator_ends_a_dispute_with_the_state_of_the_leader() {
-    let mut s = Scenario::cluster(3).of(Buggy::default);
+    let mut s = Scenario::cluster(3).of(Hooked::<Buggy>::default);
     let all @ [leader, one, two] = s.cast::<3>();
     damage(&mut s, &all);
     s.run_for(3 * SECOND);
@@ -151,7 +150,7 @@ fn an_operator_ends_a_dispute_with_the_state_of_the_leader() {
     for id in all {
         let status = s.node(id).unwrap().status(s.now());
         assert_eq!((status.disputed_at, status.diverged_at), (None, None));
-        assert_eq!(s.service::<Buggy>(id).registers.value(DAMAGED), u64::from(leader));
+        assert_eq!(s.service::<Hooked<Buggy>>(id).registers.value(DAMAGED), u64::from(leader));
     }
     assert_eq!([leader, one, two].map(|id| s.counters(id).states_repaired), [0, 1, 1]);
 }
@@ -159,7 +158,7 @@ fn an_operator_ends_a_dispute_with_the_state_of_the_leader() {
 #[test]
 fn the_states_of_other_versions_of_the_service_are_not_compared() {
     let setup = Scenario::cluster(3).durable();
-    let mut s = setup.of_programs(vec![Program::new(Registers::default), Program::new(Buggy::default)]);
+    let mut s = setup.of_programs(vec![Program::new(Registers::default), Program::new(Hooked::<Buggy>::default)]);
     let [_, upgraded, _] = s.cast();
     s.node_mut(upgraded).restart_with(1);
     damage(&mut s, &[upgraded]);
@@ -172,7 +171,7 @@ fn the_states_of_other_versions_of_the_service_are_not_compared() {
 fn damage(s: &mut Scenario, replicas: &[u16]) {
     for id in replicas {
         s.node_mut(*id).exempt_state();
-        s.service::<Buggy>(*id).error.set(u64::from(*id));
+        s.service::<Hooked<Buggy>>(*id).hooks.error.set(u64::from(*id));
     }
     s.add(1, 1);
 }
@@ -183,42 +182,25 @@ fn until_diverged(s: &mut Scenario, id: u16) {
 
 fn until_repaired(s: &mut Scenario, id: u16) {
     s.until("the replica is repaired", |world| world.node(id).unwrap().counters().states_repaired == 1);
-    assert_eq!(s.service::<Buggy>(id).registers.value(DAMAGED), 0);
+    assert_eq!(s.service::<Hooked<Buggy>>(id).registers.value(DAMAGED), 0);
 }
 
 /// Registers whose next write also adds `error` to [`DAMAGED`].
 #[derive(Default)]
 struct Buggy {
-    registers: Registers,
     error: Cell<u64>,
     has_no_hash: bool,
 }
 
-impl StateMachine for Buggy {
+impl Hooks for Buggy {
     const VERSION: u32 = 2;
 
-    fn classify(request: &[u8]) -> Class {
-        Registers::classify(request)
+    fn apply(&self, registers: &mut Registers, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
+        registers.apply(&Add(DAMAGED, self.error.take()).encode(), context, &mut Reply::new(8));
+        registers.apply(request, context, reply);
     }
 
-    fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
-        self.registers.apply(&Add(DAMAGED, self.error.take()).encode(), context, &mut Reply::new(8));
-        self.registers.apply(request, context, reply);
-    }
-
-    fn query(&self, request: &Bytes, context: &QueryContext, reply: &mut Reply) {
-        self.registers.query(request, context, reply);
-    }
-
-    fn state_hash(&self) -> Option<u64> {
-        self.registers.state_hash().filter(|_| !self.has_no_hash)
-    }
-
-    fn snapshot(&self) -> Vec<u8> {
-        self.registers.snapshot()
-    }
-
-    fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
-        self.registers.restore(snapshot)
+    fn state_hash(&self, registers: &Registers) -> Option<u64> {
+        registers.state_hash().filter(|_| !self.has_no_hash)
     }
 }

@@ -6,14 +6,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use hovercraft_core::applier::{LocalAnswer, LocalQuery, LocalReadError, Unavailable};
 use hovercraft_core::node::LOCAL_READS_MAX;
-use hovercraft_core::service::BoxError;
-use hovercraft_core::{Class, ClusterId, Context, Position, QueryContext, Reply, StateMachine};
+use hovercraft_core::{ClusterId, Context, Position, Reply, StateMachine};
 use lab::Scenario;
 use simulator::Registers;
 use simulator::registers::Request::{self, Add, Get, Set};
 use simulator::registers::decode_reply;
 
-use crate::common::{MS, SECOND};
+use crate::common::{Hooked, Hooks, MS, SECOND};
 
 /// The write on which [`Faulty`] panics.
 const POISON: Request = Set(13, 13);
@@ -131,7 +130,7 @@ fn a_restarted_node_answers_only_after_it_has_caught_up() {
 
 #[test]
 fn a_halted_replica_answers_again_after_the_entry_is_skipped() {
-    let mut s = Scenario::cluster(3).with(|config| config.may_halt = true).of(Faulty::default);
+    let mut s = Scenario::cluster(3).with(|config| config.may_halt = true).of(Hooked::<Faulty>::default);
     let [_, node, _] = warm_up(&mut s);
     let future = Position::new(position(&s).cluster(), u64::MAX);
     begin(&mut s, node, Get(1), future, 10 * SECOND);
@@ -153,11 +152,11 @@ fn a_halted_replica_answers_again_after_the_entry_is_skipped() {
 
 #[test]
 fn a_diverged_replica_answers_again_after_its_repair() {
-    let mut s = Scenario::cluster(3).of(Faulty::default);
+    let mut s = Scenario::cluster(3).of(Hooked::<Faulty>::default);
     let [_, bad, _] = warm_up(&mut s);
     let chunks = s.lose("snapshot_chunk");
     s.node_mut(bad).exempt_state();
-    s.service::<Faulty>(bad).error.set(100);
+    s.service::<Hooked<Faulty>>(bad).hooks.error.set(100);
     s.add(1, 1);
     s.run_for(SECOND);
     s.add(2, 1);
@@ -207,34 +206,13 @@ fn read(s: &mut Scenario, node: u16) -> Result<u64, LocalReadError> {
 /// Registers that panic on [`POISON`], and whose next write also adds `error` to register 1.
 #[derive(Default)]
 struct Faulty {
-    registers: Registers,
     error: Cell<u64>,
 }
 
-impl StateMachine for Faulty {
-    fn classify(request: &[u8]) -> Class {
-        Registers::classify(request)
-    }
-
-    fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
+impl Hooks for Faulty {
+    fn apply(&self, registers: &mut Registers, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
         assert_ne!(Request::decode(request), Some(POISON), "requested by the test");
-        self.registers.apply(request, context, reply);
-        self.registers.apply(&Add(1, self.error.take()).encode(), context, &mut Reply::new(8));
-    }
-
-    fn query(&self, request: &Bytes, context: &QueryContext, reply: &mut Reply) {
-        self.registers.query(request, context, reply);
-    }
-
-    fn state_hash(&self) -> Option<u64> {
-        self.registers.state_hash()
-    }
-
-    fn snapshot(&self) -> Vec<u8> {
-        self.registers.snapshot()
-    }
-
-    fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
-        self.registers.restore(snapshot)
+        registers.apply(request, context, reply);
+        registers.apply(&Add(1, self.error.take()).encode(), context, &mut Reply::new(8));
     }
 }

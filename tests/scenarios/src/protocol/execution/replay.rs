@@ -7,8 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use hovercraft_admin::operator::Overview;
 use hovercraft_core::node::{ChangedReplies, StatusReport, StopReason};
-use hovercraft_core::service::BoxError;
-use hovercraft_core::{Class, Context, LogIndex, NodeId, QueryContext, Reply, StateMachine};
+use hovercraft_core::{Context, LogIndex, NodeId, Reply, StateMachine};
 use lab::Scenario;
 use prerequisites::sample;
 use r2p2::wire::{Header, Packet};
@@ -16,7 +15,7 @@ use simulator::registers::Request::Add;
 use simulator::world::Program;
 use simulator::{Party, Registers, World, WorldConfig};
 
-use crate::common::{MS, SECOND};
+use crate::common::{Hooked, Hooks, MS, SECOND};
 
 /// The register whose behaviour the programs change.
 const CHANGED: u64 = 9;
@@ -190,7 +189,7 @@ fn the_same_build_fetches_a_fresh_state_if_a_member_has_one_and_stops_otherwise(
     c.s.node_mut(follower).start();
     c.s.until("the repair", |world| world.node(follower).unwrap().counters().states_repaired == 1);
     c.until_healthy();
-    assert_eq!(c.s.service::<Scaling<1>>(follower).registers.value(CHANGED), 1);
+    assert_eq!(c.s.service::<Hooked<Scaling<1>>>(follower).registers.value(CHANGED), 1);
 
     for nodes in [1, 3] {
         let mut c = Cluster::new(nodes, |_| {});
@@ -251,7 +250,7 @@ fn no_node_can_stop_until_an_operator_decides_between_two_programs() {
             c.s.node_mut(upgraded).accept_state_of_leader();
         }
         c.until_healthy();
-        assert_eq!(c.s.service::<Scaling<1>>(upgraded).registers.value(CHANGED), 1);
+        assert_eq!(c.s.service::<Hooked<Scaling<1>>>(upgraded).registers.value(CHANGED), 1);
     }
 }
 
@@ -266,7 +265,7 @@ fn the_last_state_of_a_program_outlasts_a_backlog_and_a_restart() {
         c.all().filter(|id| *id != kept).for_each(|id| _ = c.s.node_mut(id).take_snapshot());
         c.s.run_for(SECOND);
     }
-    assert_eq!(c.s.service::<Scaling<1>>(kept).registers.value(CHANGED), 2);
+    assert_eq!(c.s.service::<Hooked<Scaling<1>>>(kept).registers.value(CHANGED), 2);
     c.restart(kept, 2, None);
     c.s.run_for(3 * SECOND);
     assert!(status(&c.s, kept).unwrap().is_repair_held);
@@ -278,7 +277,7 @@ fn the_last_state_of_a_program_outlasts_a_backlog_and_a_restart() {
     c.s.node_mut(kept).recover().unwrap();
     c.s.run_for(3 * SECOND);
     assert!(status(&c.s, kept).unwrap().unready().is_none());
-    assert_eq!(c.s.service::<Scaling<1>>(kept).registers.value(CHANGED), 2);
+    assert_eq!(c.s.service::<Hooked<Scaling<1>>>(kept).registers.value(CHANGED), 2);
 }
 
 #[test]
@@ -374,7 +373,6 @@ fn status(world: &World, id: u16) -> Option<StatusReport> {
 
 /// Registers that multiply each addition to [`CHANGED`] by `factor`. They have no state hash.
 struct Scaling<const VERSION: u32> {
-    registers: Registers,
     factor: u64,
 }
 
@@ -382,33 +380,21 @@ impl<const VERSION: u32> Scaling<VERSION> {
     /// Returns a program whose nodes read their factor when they start.
     fn program(factor: &Rc<Cell<u64>>) -> Program {
         let factor = Rc::clone(factor);
-        Program::new(move || Self { registers: Registers::default(), factor: factor.get() })
+        Program::new(move || Hooked::new(Self { factor: factor.get() }))
     }
 }
 
-impl<const VERSION: u32> StateMachine for Scaling<VERSION> {
+impl<const VERSION: u32> Hooks for Scaling<VERSION> {
     const VERSION: u32 = VERSION;
 
-    fn classify(request: &[u8]) -> Class {
-        Registers::classify(request)
-    }
-
-    fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
+    fn apply(&self, registers: &mut Registers, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
         let is_changed = *request == Add(CHANGED, 1).encode();
         assert!(!is_changed || self.factor != PANICKING, "a mistake of the new program");
         let request = if is_changed { Add(CHANGED, self.factor).encode() } else { request.clone() };
-        self.registers.apply(&request, context, reply);
+        registers.apply(&request, context, reply);
     }
 
-    fn query(&self, request: &Bytes, context: &QueryContext, reply: &mut Reply) {
-        self.registers.query(request, context, reply);
-    }
-
-    fn snapshot(&self) -> Vec<u8> {
-        self.registers.snapshot()
-    }
-
-    fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
-        self.registers.restore(snapshot)
+    fn state_hash(&self, _: &Registers) -> Option<u64> {
+        None
     }
 }

@@ -11,9 +11,8 @@ use bytes::Bytes;
 use hovercraft_archive::{Archive, ArchiveError, ArchiverConfig, Range, Target, Unsigned};
 use hovercraft_core::admin::AdminCommand;
 use hovercraft_core::node::SnapshotMeta;
-use hovercraft_core::service::BoxError;
 use hovercraft_core::snapshot::{CHUNK_LEN, Opened};
-use hovercraft_core::{Class, ClusterId, Context, LogIndex, Node, QueryContext, Reply, StateMachine};
+use hovercraft_core::{Class, ClusterId, Context, LogIndex, Node, Reply, StateMachine};
 use hovercraft_simulated_disk::Trap;
 use lab::Scenario;
 use lab::scenario::{Operation, TIMEOUT};
@@ -25,7 +24,7 @@ use simulator::swarm::terminal::{Purpose, Terminal};
 use simulator::world::{Program, Restoration};
 use simulator::{Party, Registers, World, WorldConfig};
 
-use crate::common::{MS, SECOND};
+use crate::common::{Hooked, Hooks, MS, SECOND};
 
 /// The register on which each write panics.
 const POISONED: u64 = 13;
@@ -534,7 +533,6 @@ impl Cluster {
 
 /// Registers that multiply each addition by the active version, in a program of `VERSION`.
 struct Counting<const VERSION: u32> {
-    registers: Registers,
     /// A change of behaviour without a new version: it is added to each addition.
     bonus: u64,
 }
@@ -542,39 +540,19 @@ struct Counting<const VERSION: u32> {
 impl<const VERSION: u32> Counting<VERSION> {
     fn program(bonus: &Rc<Cell<u64>>) -> Program {
         let bonus = Rc::clone(bonus);
-        Program::new(move || Self { registers: Registers::default(), bonus: bonus.get() })
+        Program::new(move || Hooked::new(Self { bonus: bonus.get() }))
     }
 }
 
-impl<const VERSION: u32> StateMachine for Counting<VERSION> {
+impl<const VERSION: u32> Hooks for Counting<VERSION> {
     const VERSION: u32 = VERSION;
 
-    fn classify(request: &[u8]) -> Class {
-        Registers::classify(request)
-    }
-
-    fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
+    fn apply(&self, registers: &mut Registers, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
         let request = match Request::decode(request) {
             Some(Add(POISONED, _)) => panic!("the register is poisoned"),
             Some(Add(key, amount)) => Add(key, amount * u64::from(context.version()) + self.bonus).encode(),
             _ => request.clone(),
         };
-        self.registers.apply(&request, context, reply);
-    }
-
-    fn query(&self, request: &Bytes, context: &QueryContext, reply: &mut Reply) {
-        self.registers.query(request, context, reply);
-    }
-
-    fn state_hash(&self) -> Option<u64> {
-        self.registers.state_hash()
-    }
-
-    fn snapshot(&self) -> Vec<u8> {
-        self.registers.snapshot()
-    }
-
-    fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
-        self.registers.restore(snapshot)
+        registers.apply(&request, context, reply);
     }
 }

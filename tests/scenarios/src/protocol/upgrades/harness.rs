@@ -4,12 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use crate::common::{MS, SECOND, class_of, config_of};
+use crate::common::{Hooked, Hooks, MS, SECOND, class_of, config_of};
 use bytes::Bytes;
 use history::History;
 use history::linearizability::{BUDGET_DEFAULT, Model, check};
-use hovercraft_core::service::BoxError;
-use hovercraft_core::{Class, Context, LogIndex, QueryContext, Reply, StateMachine};
+use hovercraft_core::{Context, LogIndex, QueryContext, Reply, StateMachine};
 use r2p2::Instant;
 use r2p2::client::{Outcome, Ticket};
 use simulator::registers::{Request, decode_reply};
@@ -21,14 +20,13 @@ pub(super) type Journal = Arc<Mutex<BTreeMap<LogIndex, u32>>>;
 
 /// Registers that multiply every addition by the version in force, in a program of `VERSION`.
 pub(super) struct Versioned<const VERSION: u32> {
-    registers: Registers,
     pub(super) journal: Journal,
 }
 
 impl<const VERSION: u32> Versioned<VERSION> {
     fn program(journal: &Journal) -> Program {
         let journal = Arc::clone(journal);
-        Program::new(move || Self { registers: Registers::default(), journal: Arc::clone(&journal) })
+        Program::new(move || Hooked::new(Self { journal: Arc::clone(&journal) }))
     }
 
     fn note(&self, context: &QueryContext) {
@@ -41,37 +39,21 @@ impl<const VERSION: u32> Versioned<VERSION> {
     }
 }
 
-impl<const VERSION: u32> StateMachine for Versioned<VERSION> {
+impl<const VERSION: u32> Hooks for Versioned<VERSION> {
     const VERSION: u32 = VERSION;
 
-    fn classify(request: &[u8]) -> Class {
-        Registers::classify(request)
-    }
-
-    fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
+    fn apply(&self, registers: &mut Registers, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
         self.note(context);
         let request = match Request::decode(request) {
             Some(Request::Add(key, amount)) => Request::Add(key, amount * u64::from(context.version())).encode(),
             _ => request.clone(),
         };
-        self.registers.apply(&request, context, reply);
+        registers.apply(&request, context, reply);
     }
 
-    fn query(&self, request: &Bytes, context: &QueryContext, reply: &mut Reply) {
+    fn query(&self, registers: &Registers, request: &Bytes, context: &QueryContext, reply: &mut Reply) {
         self.note(context);
-        self.registers.query(request, context, reply);
-    }
-
-    fn state_hash(&self) -> Option<u64> {
-        self.registers.state_hash()
-    }
-
-    fn snapshot(&self) -> Vec<u8> {
-        self.registers.snapshot()
-    }
-
-    fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError> {
-        self.registers.restore(snapshot)
+        registers.query(request, context, reply);
     }
 }
 
