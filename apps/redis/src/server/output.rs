@@ -7,6 +7,7 @@
 
 use std::collections::VecDeque;
 use std::io::{self, BufRead, BufReader, PipeWriter, Read as _};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, Receiver};
 use std::thread;
 use std::time::Duration;
@@ -36,6 +37,11 @@ const EXPECTED: [&str; 6] = [
     "Configuration loaded",
     "Server initialized",
 ];
+
+/// Substring of the warning about the kernel's memory overcommit. Each server repeats it at its start,
+/// and each restore or recovery starts a new server, so this process logs it only once.
+const OVERCOMMIT: &str = "vm.overcommit_memory";
+static HAS_LOGGED_OVERCOMMIT: AtomicBool = AtomicBool::new(false);
 
 /// Number of the server's last output lines that an error message quotes.
 const LAST_LINES: usize = 3;
@@ -82,6 +88,9 @@ fn forward(mut from: impl BufRead, mut now: impl FnMut() -> Instant, mut log: im
         }
         let Some(line) = line else { return last };
         if line.is_empty() || EXPECTED.iter().any(|part| line.contains(part)) {
+            continue;
+        }
+        if line.contains(OVERCOMMIT) && HAS_LOGGED_OVERCOMMIT.swap(true, Ordering::Relaxed) {
             continue;
         }
         count += 1;
@@ -131,6 +140,14 @@ mod tests {
         let input = format!("{longest}\n{longest}y\n\n# WARNING: the new maxmemory value set\n'a'\r\x1b[2J\u{9b}");
         let expected = [&longest, &format!("{longest} [cut]"), r"'a'\r\x1b[2J\xc2\x9b"];
         assert_eq!(logged(&input, Duration::ZERO), expected);
+    }
+
+    #[test]
+    fn a_later_server_does_not_repeat_the_overcommit_warning() {
+        let input = "# WARNING To fix this issue add 'vm.overcommit_memory = 1'\nother\n";
+        // The server of another test may already have been the first.
+        logged(input, Duration::ZERO);
+        assert_eq!(logged(input, Duration::ZERO), ["other"]);
     }
 
     #[test]
