@@ -80,7 +80,7 @@ pub fn command() -> hovercraft_commands::Command {
     command_with::<Standard>()
 }
 
-/// Returns the command `bench` with the subcommands `S` in place of the standard ones.
+/// Returns the `bench` command with the subcommands `S` in place of the standard ones.
 pub fn command_with<S: Subcommands>() -> hovercraft_commands::Command {
     // Without a workload, `bench` explains that if it is used, but is not advertised.
     hovercraft_commands::Command::new("bench", |args: Args<S>| args.command.run())

@@ -251,7 +251,7 @@ impl AnyApp {
 
     /// Returns the formatter for writes that were executed while the version `active` was active.
     pub(crate) fn auditor(&self, active: &Descriptor) -> Auditor {
-        // Across a migration, the same bytes may decode to a request that nobody has sent.
+        // Across a migration, the same bytes may decode to a request that was never sent.
         let is_compatible = (self.client_hello)().is_ok_and(|own| !matches!(own.fit(active), Fit::Foreign(_)));
         Auditor::new(if is_compatible { self.audit_form } else { AuditForm::OPAQUE })
     }

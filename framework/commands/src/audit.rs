@@ -43,7 +43,7 @@ impl AuditForm {
     }
 }
 
-/// Formats any bytes as a request or a reply. What it cannot decode appears as `{"hex": …}`.
+/// Formats any bytes as a request or a reply. Bytes that it cannot decode appear as `{"hex": …}`.
 #[derive(Debug)]
 pub(crate) struct Auditor {
     form: AuditForm,

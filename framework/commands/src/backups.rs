@@ -39,7 +39,7 @@ impl TrustArgs {
     }
 
     /// Returns the key with which to sign a backup that is derived from the checked files. With --trust
-    /// there is none, because the signature would vouch for files that nobody has checked.
+    /// there is none, because the signature would vouch for unchecked files.
     pub(crate) fn signer(&self, config: &ClusterConfig) -> CurrentKeys {
         CurrentKeys(match self.key.first() {
             _ if self.trust => KeySource::Insecure,
@@ -183,7 +183,7 @@ pub(crate) fn load_failure(backup: &Backup, stop: &AtomicBool, error: &OfflineEr
     }
 }
 
-/// What to do if the tables of an offline command do not fit.
+/// Advice for an offline command that runs out of disk space for its tables.
 pub(crate) const ADVICE_ON_TMPDIR: &str = "Set TMPDIR to a directory with enough disk space for a copy of the tables.";
 
 /// Tells the user if `backup`, which was chosen from `directory`, is the base of archived entries.

@@ -25,7 +25,7 @@ pub trait AppExt {
     #[must_use]
     fn json<F: JsonForm>(self) -> Self;
 
-    /// Tells the command `bench failover` how to increment and read a counter in this service. The
+    /// Tells the `bench failover` command how to increment and read a counter in this service. The
     /// function `counter` takes a counter's name, and returns the requests for that counter.
     #[must_use]
     fn counter(self, counter: fn(&str) -> CounterRequests) -> Self;

@@ -102,11 +102,11 @@
 //! | feature | brings |
 //! |---|---|
 //! | `program` | `main`, `App`, `Program` and `Command`: a command line with `node`, `up`, `demo`, `call`, `status`, `cluster`, `key`, `doctor` and `record`; and `check_versions` |
-//! | `sim` (default) | the command `sim`, and `simulator` |
-//! | `bench` (default) | the command `bench` |
-//! | `http` (default) | the command `http` |
-//! | `top` (default) | the command `top` |
-//! | `simulator` | the module `simulator`, for tests of a service |
+//! | `sim` (default) | the `sim` command, and `simulator` |
+//! | `bench` (default) | the `bench` command |
+//! | `http` (default) | the `http` command |
+//! | `top` (default) | the `top` command |
+//! | `simulator` | the `simulator` module, for tests of a service |
 //! | `tokio` | `AsyncClient` and `feed::AsyncConsumer` |
 //! | `conformance` | `datapath::Suite`, for tests of a datapath |
 //! | `opentelemetry` | the export of spans to a collector |

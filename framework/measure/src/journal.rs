@@ -29,7 +29,7 @@ pub enum Source {
 #[derive(Clone, Debug, Default)]
 pub struct Journal(Arc<Mutex<Entries>>);
 
-/// What was recorded about the operations of a load.
+/// The records of a load's operations.
 #[derive(Clone, Debug, Default)]
 pub struct Entries {
     /// The times of the operations that got a reply.

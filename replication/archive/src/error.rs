@@ -21,7 +21,7 @@ pub enum ArchiveError {
     Damaged {
         /// The segment.
         path: PathBuf,
-        /// What is wrong with it.
+        /// A description of the problem.
         detail: String,
     },
     /// A file has the format of another release.

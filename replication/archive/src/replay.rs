@@ -35,7 +35,7 @@ pub struct Executed<'a> {
     pub operation: &'a Committed,
     /// The time of day of its entry; see [`LogClock::time_of_day`].
     pub time: Option<UnixTime>,
-    /// What the execution did. Only this tells a write from its retransmission.
+    /// The effect of the execution. Only this tells a write from its retransmission.
     pub effect: Effect,
     /// The reply. It is meaningful only for the effects `Wrote`, `Refused` and `Skipped`.
     pub reply: &'a Reply,

@@ -40,7 +40,7 @@ pub(crate) const RECORDS_LEN_MAX: usize = 16 << 20;
 const HEADER_LEN_MAX: usize = 1 << 20;
 const FILE_LEN_MAX: usize = HEADER_LEN_MAX + RECORDS_LEN_MAX + StoredRecord::LEN_MAX + 1024;
 
-/// What a segment says about its records.
+/// The metadata of a segment's records.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct Header {
     #[prost(fixed64, tag = "1")]

@@ -105,7 +105,7 @@ pub(crate) enum Problem {
     Value {
         /// Path of the value, such as `nodes[1].advertise`.
         key: String,
-        /// What is wrong with the value.
+        /// The reason why the value is invalid.
         error: Box<toml::de::Error>,
     },
     /// The configuration has an unknown key.

@@ -52,7 +52,7 @@
 //! | 3.6, 3.7 | the service sees the agreed time of day, and the tokens of its timeline | [`calls`] |
 //! | 3.8 | a node executes the operations that a bundle holds, each with its own number | [`bundled`] |
 //! | 3.8 | a client keeps the deadline, the kind and the end of each operation | [`own_fate`] |
-//! | 4 | no two processes answer each other for ever | [`exchanges`] |
+//! | 4 | no two processes answer each other forever | [`exchanges`] |
 //! | 5.7 | the replier alone answers, with the reply of the service, which the session keeps | [`replies`] |
 //! | 5.8 | the place of a direct read is proposed after the question | [`process::direct_reads`] |
 //! | 5.8 | a direct read runs behind an entry that is proposed after it was sent | [`stated`] |

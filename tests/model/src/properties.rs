@@ -1,4 +1,4 @@
-//! What must always hold, and the situations that a search must reach to mean anything.
+//! The invariants, and the situations that a search must reach to be meaningful.
 
 use stateright::{Model, Property};
 

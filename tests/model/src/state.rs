@@ -34,7 +34,7 @@ pub(crate) struct Node {
     disk: Disk,
 }
 
-/// What survives a restart. Until the next sync, that includes entries which the node has replaced.
+/// The state that survives a restart. Until the next sync, that includes entries which the node has replaced.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 struct Disk {
     term: Term,
@@ -53,7 +53,7 @@ pub(crate) struct Sent {
     pub(crate) log: Log,
     /// The leader's commit index, or 0 until it has committed an entry of its term.
     pub(crate) commit: Index,
-    /// What each follower has acknowledged, and what the leader has stated as persisted.
+    /// The index that each follower has acknowledged, and that the leader has stated as persisted.
     acks: [Index; NODES_MAX],
 }
 

@@ -108,7 +108,7 @@ impl Problem {
             (Kind::Unavailable, _) => return Self::not_accepted(error.diagnosis().unwrap_or(LastError::NoReply)),
             (Kind::Overloaded, _) => (StatusCode::SERVICE_UNAVAILABLE, "the cluster did not admit the request in time"),
             (Kind::Unauthenticated, _) => (StatusCode::FORBIDDEN, "the cluster refuses the client key"),
-            (Kind::PermissionDenied, _) => (StatusCode::FORBIDDEN, "the client key lacks the right to write"),
+            (Kind::PermissionDenied, _) => (StatusCode::FORBIDDEN, "the client key has no write permission"),
             (Kind::OverQuota, _) => (StatusCode::INSUFFICIENT_STORAGE, "the quota is exceeded"),
             (Kind::RequestTooLarge, _) => (StatusCode::PAYLOAD_TOO_LARGE, "the request is too long"),
             (Kind::IdempotencyKeyReused, _) => (StatusCode::UNPROCESSABLE_ENTITY, "idempotency key reused"),

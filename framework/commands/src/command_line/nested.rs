@@ -166,7 +166,7 @@ pub fn expand_stub(stub: clap::Command, optional: Vec<Command>) -> clap::Command
     mirror(stub, real)
 }
 
-/// Finds the path of the command `name` in the arguments of a process. This is the fallback for a
+/// Finds the path of the `name` command in the arguments of a process. This is the fallback for a
 /// parser on which the host has called `build`, which expands the stubs before it names them.
 fn path_in(mut arguments: impl Iterator<Item = OsString>, name: &str) -> String {
     let executable = arguments.next().unwrap_or_default();

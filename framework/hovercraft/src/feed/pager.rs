@@ -25,7 +25,7 @@ pub enum Start {
     ///
     /// If another worker has trimmed the next events, or a restore has rewound the feed, it continues
     /// at the oldest event without an error. So do not call [`keep`](super::Feed::keep) on an outbox:
-    /// nobody would notice the loss.
+    /// the loss would go unnoticed.
     Outbox,
 }
 
@@ -91,7 +91,7 @@ pub(super) struct Pager<S: Interface<Request: Sized>, T> {
     state: State,
 }
 
-/// What the last read has shown.
+/// The consumer's state after the last read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum State {
     /// More events may be waiting.
@@ -104,7 +104,7 @@ enum State {
     Failed { backoff: Duration },
 }
 
-/// What a consumer has to do next.
+/// The next step of a consumer.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) enum Action<R> {
     /// Wait for `delay`, send `request`, and pass the result to [`Pager::handle_reply`].

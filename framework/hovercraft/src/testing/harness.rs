@@ -194,7 +194,7 @@ impl<S: Testable<Kind>, Kind> Harness<S, Kind> {
 
     /// Writes a snapshot, and loads it into a new copy of the service, as a restarted node does.
     ///
-    /// Tables, timers, sessions and idempotency keys survive. Whatever the service does not serialize is
+    /// Tables, timers, sessions and idempotency keys survive. State that the service does not serialize is
     /// lost, such as a field with `#[serde(skip)]`.
     ///
     /// # Panics

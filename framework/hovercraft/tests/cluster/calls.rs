@@ -1,4 +1,4 @@
-//! What a call returns: the kinds of `CallError`, idempotency keys, and the client's position.
+//! The results of calls: the kinds of `CallError`, idempotency keys, and the client's position.
 
 use std::time::Duration;
 

@@ -133,7 +133,7 @@ fn the_wait_for_room_counts_towards_the_timeout_and_leaves_no_outcome_unknown() 
         let (sent, waiting) = (begin(client.call(b"wait")).await, begin(client.call(b"add a 1")).await);
         assert_eq!(failure(sent.await), (CallErrorKind::Timeout, Executed::Maybe));
         gate.open();
-        // The call has room now, and the group would answer it at once.
+        // The client could send the call now, and the group would answer it immediately.
         let (kind, executed) = failure(waiting.await);
         assert!(matches!(kind, CallErrorKind::Overloaded | CallErrorKind::Unavailable), "{kind:?}");
         assert_eq!(executed, Executed::No);

@@ -16,7 +16,7 @@ use super::error::NodeError;
 /// reports no progress meanwhile.
 const START_MAX: Duration = Duration::from_secs(600);
 
-/// What the supervisor thread shares with the handles and the metrics server of its node.
+/// The state that the supervisor thread shares with the handles and the metrics server of its node.
 #[derive(Debug)]
 pub(super) struct Lifecycle {
     id: NodeId,

@@ -19,7 +19,7 @@ const BACKOFF_MAX: Duration = Duration::from_secs(10);
 /// Time without a failure after which the delay is `BACKOFF_MIN` again.
 const STABLE_AFTER: Duration = Duration::from_secs(60);
 
-/// What a node does after a failure for which the shipped systemd unit would restart its process.
+/// A node's response to a failure for which the shipped systemd unit would restart its process.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum OnFailure {
     /// It restarts with a backoff. An embedded node does this, because its process lives on.
@@ -28,7 +28,7 @@ pub enum OnFailure {
     Stop,
 }
 
-/// What follows a failed run.
+/// The next step after a failed run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Next {
     /// The next start is the remedy, so it follows immediately. The text is for the log.

@@ -51,7 +51,7 @@ pub struct EntriesReport {
     pub status: Option<LogStatus>,
 }
 
-/// What a node knows about its executed entries.
+/// A node's report on its executed entries.
 #[derive(Clone, PartialEq, prost::Message)]
 pub struct LogStatus {
     /// Whether the node is the leader.

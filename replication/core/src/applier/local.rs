@@ -12,7 +12,7 @@ use crate::service::{InvalidMetric, Machine, Metrics, Reply};
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct LocalReadId(pub u64);
 
-/// What a local read asks of the service.
+/// The query that a local read passes to the service.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum LocalQuery {
     /// The reply to this encoded request.

@@ -268,7 +268,7 @@ pub enum Work {
     LocalRead {
         /// Identifies the read in its result.
         id: LocalReadId,
-        /// What the service is asked.
+        /// The query for the service.
         query: LocalQuery,
     },
 }

@@ -53,7 +53,7 @@ pub(crate) enum Seed {
     OfCluster(u64),
 }
 
-/// What distinguishes a call on partitions of a parallel service from others of the same operation.
+/// Distinguishes a call on partitions of a parallel service from others of the same operation.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct PartitionScope {
     /// One more than the number of the call's first partition, or 0 outside of any partition.

@@ -15,7 +15,7 @@ const LEAD_MARGIN: u64 = 1_000_000;
 /// The part of a log that one cluster has written.
 ///
 /// A timeline begins when a cluster starts empty, is restored from a backup, or is recovered from
-/// one node. The state may then lack the last writes of an earlier timeline, whose clients still
+/// one node. The state may then be missing the last writes of an earlier timeline, whose clients still
 /// hold fencing tokens and rely on leases. A cluster cannot know whether it had a predecessor, so
 /// every timeline assumes that there was an earlier one.
 ///

@@ -32,7 +32,7 @@ pub enum Unready {
     Lagging,
 }
 
-/// What the network thread publishes, and other threads of the process read.
+/// The state that the network thread publishes, and other threads of the process read.
 #[derive(Debug)]
 struct Shared {
     clock: Clock,

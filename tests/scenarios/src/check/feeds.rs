@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 use simulator::check;
 use simulator::check::SimulatedClient;
 
-/// Room for about 40 events, so that the invariant is cheap and the feed fits one page.
+/// Capacity for about 40 events, so that the invariant is cheap and the feed fits one page.
 const FEED_BYTES: u64 = 800;
 
 /// A shop whose events have the type `C`.

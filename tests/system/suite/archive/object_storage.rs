@@ -32,7 +32,7 @@ fn an_archive_is_recovered_from_s3() {
     increment(&site);
     site.stop_archiver();
 
-    // What an archiver leaves when it is killed.
+    // The leftovers of a killed archiver.
     let oldest = segments(&site).remove(0);
     fs::write(oldest.with_file_name(".part"), "unfinished").unwrap();
     fs::create_dir_all(site.path("archive/.staging")).unwrap();

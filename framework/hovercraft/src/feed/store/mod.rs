@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 use super::cursor::Cursor;
 use super::page::{Entry, Page};
 
-/// Maximum size of an encoded [`Page`] in bytes. `limits.reply_max` must leave room for a page and the
-/// reply around it, as its default of 64 KiB does.
+/// Maximum size of an encoded [`Page`] in bytes. `limits.reply_max` must be large enough for a page and
+/// the reply around it, as its default of 64 KiB does.
 pub const PAGE_BYTES_MAX: usize = 32 << 10;
 
 /// Maximum number of events in a [`Page`].

@@ -6,7 +6,7 @@
 //! | follower | the Append: [`handle_append`] | acknowledges it |
 //! | durable ones | the entry is on disk: [`handle_persisted`] | acknowledges or counts it |
 //! | leader | an acknowledgement: [`handle_ack`] | gives committed entries to the applier, as on all nodes |
-//! | all | the entry is executed: [`handle_applied`] | orders and dispatches what waited for room in the window of unapplied entries |
+//! | all | the entry is executed: [`handle_applied`] | orders and dispatches the work that waited for space in the window of unapplied entries |
 //!
 //! After these inputs a [steady](Parts::steady) node skips the checks for rare work, unless a
 //! handler calls [`Parts::unsettle`]. [`settle`] runs only if an input has set `is_unsettled`.

@@ -35,7 +35,7 @@ const EXECUTING_MAX: usize = 16;
 pub struct LocalRead {
     /// Identifies the read in its result. No two pending reads may have the same id.
     pub id: LocalReadId,
-    /// What the service is asked.
+    /// The query for the service.
     pub query: LocalQuery,
     /// The position that the replica must have reached.
     pub after: Position,
@@ -226,7 +226,7 @@ impl LocalReads {
         self.next_deadline = next_deadline;
     }
 
-    /// Forgets reads whose results nobody waits for, unless the applier already has them.
+    /// Forgets reads whose results are no longer needed, unless the applier already has them.
     pub(crate) fn cancel(&mut self, ids: &BTreeSet<LocalReadId>) {
         self.ahead.retain(|_, read| !ids.contains(&read.id));
         self.ready.retain(|read| !ids.contains(&read.id));

@@ -19,7 +19,7 @@ use crate::World;
 use crate::swarm::operators::backups::is_exempt;
 use crate::swarm::terminal::{Link, Purpose, Terminal, UNLIMITED, command_time};
 
-/// What a [`Process`] has done.
+/// An event that a [`Process`] reports when it is polled.
 #[derive(Debug)]
 pub(super) enum Event {
     /// The archiver has finished a step, at the time `now` of its own clock.
