@@ -1,13 +1,14 @@
 //! Direct reads: linearizable reads without a log entry (protocol.md §5.8).
 
 use bytes::Bytes;
-use hovercraft_core::{BoxError, Class, Context, QueryContext, Reply, StateMachine};
+use hovercraft_core::service::BoxError;
+use hovercraft_core::{Class, Context, QueryContext, Reply, StateMachine};
 use lab::Scenario;
 use lab::scenario::{Rule, Setup};
 use r2p2::client::Outcome;
-use simulator::Party;
 use simulator::registers::Request::{Get, Set};
 use simulator::registers::decode_reply;
+use simulator::{Party, World};
 
 use crate::common::{MS, SECOND, US};
 
@@ -178,7 +179,7 @@ fn a_read_that_asks_for_the_time_gets_a_new_entry_without_a_retransmission() {
         let mut s = setup.of(Alarm::default);
         s.elect();
         let mut before = read_alarm(&mut s, "time");
-        let timeouts = s.client(1).counters().timeouts;
+        let timeouts = World::client(&s, 1).counters().timeouts;
 
         for _ in 0..10 {
             s.run_for(50 * MS);
@@ -187,7 +188,7 @@ fn a_read_that_asks_for_the_time_gets_a_new_entry_without_a_retransmission() {
             before = now;
         }
         assert_eq!(s.total(|counters| counters.direct_reads_postponed), 11);
-        assert_eq!(s.client(1).counters().timeouts, timeouts);
+        assert_eq!(World::client(&s, 1).counters().timeouts, timeouts);
     }
 }
 
