@@ -2,7 +2,7 @@
 //! the client has abandoned (protocol.md §3.3). None of that may get lost or change on the way to
 //! the leader, which may be a detour over other nodes.
 //!
-//! A direct read has no entry. Its node must commit an entry that was not committed anywhere when
+//! A direct read has no entry. Its node must have executed every entry that any node had executed when
 //! the client sent the read (§5.8). The history shows a mistake here only if a write to the same
 //! data comes between.
 
@@ -99,13 +99,13 @@ impl Stated {
     /// `index`. `term` is the term of that entry, if known.
     ///
     /// # Errors
-    /// That entry is older than the read. The reply is stale only if a write was acknowledged in
+    /// A later entry existed before the read. The reply is stale only if a write was acknowledged in
     /// between, so the history of the clients hardly ever shows this.
     pub fn reads(&self, node: NodeId, (term, index): (Option<Term>, LogIndex), request: &RequestHead) -> Result {
         let stated = request.session.and_then(|session| self.operations.get(&(session.client, session.seq)));
         let Some(&Statement { after, newest, .. }) = stated else { return Ok(()) };
         let after = if term == Some(newest.0) { after.max(newest.1) } else { after };
-        if index > after { Ok(()) } else { Err(Violation::ReadTooEarly { node, index, after }) }
+        if index >= after { Ok(()) } else { Err(Violation::ReadTooEarly { node, index, after }) }
     }
 
     /// Checks an entry that a node has executed.

@@ -501,10 +501,10 @@ pub enum Violation {
          of term {found}, but the leader of term {term} has one of term {known}"
     )]
     OtherEntryAcknowledged { node: NodeId, term: Term, index: LogIndex, found: Term, known: Term },
-    /// A direct read (one without a log entry) ran after an entry that is older than the read; see
+    /// A direct read ran before an entry that is older than the read; see
     /// [`super::stated`].
     #[error(
-        "a direct read waits for a new entry (protocol.md §5.8): {node} answers behind entry {index}, but \
+        "a direct read waits for the leader's last entry (protocol.md §5.8): {node} answers after entry {index}, but \
          entry {after} existed before the client sent the read"
     )]
     ReadTooEarly { node: NodeId, index: LogIndex, after: LogIndex },

@@ -197,7 +197,9 @@ fn a_read_that_asks_for_the_time_gets_a_new_entry_without_a_retransmission() {
 fn a_read_waits_for_a_timer_that_was_due_before_it() {
     let mut s = cluster(3).with(|config| config.client.retransmit_min = SECOND).of(Alarm::default);
     let leader = s.elect();
-    assert_eq!(read_alarm(&mut s, "rung"), 0);
+    for client in [0, 1] {
+        s.client(client).call((Class::Read, "rung"));
+    }
 
     let acknowledgements = s.hold("append_ack").to(leader);
     s.client(0).begin((Class::Write, "set"));

@@ -58,8 +58,8 @@ pub(crate) struct Backlog {
     before: u64,
     /// Number of direct reads among `requests`.
     reads: u64,
-    /// The progress that the applier has reported.
-    done: Position,
+    /// Number of those that the applier has reported.
+    reads_done: u64,
     busy: u64,
     /// Whether recent reads of the service's tables have waited for the disk; see
     /// [`ApplyReport::is_cold`](crate::applier::ApplyReport::is_cold).
@@ -83,25 +83,19 @@ pub(crate) struct Backlog {
 #[derive(Clone, Copy, Debug)]
 struct Round {
     at: Instant,
-    /// The batch is complete when the applier has reached this position.
-    end: Position,
+    end: End,
     /// Total number of requests that were handed over for execution before this batch of requests.
     before: u64,
     /// Total number of requests up to the end of this batch.
     until: u64,
 }
 
-/// A position in the applier's work, which consists of entries and direct reads.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-struct Position {
-    entry: LogIndex,
-    read: u64,
-}
-
-impl Position {
-    fn has_reached(self, other: Self) -> bool {
-        self.entry >= other.entry && self.read >= other.read
-    }
+/// The last piece of work in a batch.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum End {
+    Entry(LogIndex),
+    /// The direct read with this number.
+    Read(u64),
 }
 
 impl Backlog {
@@ -112,7 +106,7 @@ impl Backlog {
             requests: 0,
             before: 0,
             reads: 0,
-            done: Position::default(),
+            reads_done: 0,
             busy,
             is_cold: false,
             capacity_min: CAPACITY_MIN + 2 * config.workers as u64,
@@ -144,38 +138,54 @@ impl Backlog {
         self.requests += reads;
         self.reads += reads;
         let before = std::mem::replace(&mut self.before, self.requests);
-        let is_new = |entry| self.rounds.back().is_none_or(|round| round.end.entry < entry);
-        if reads > 0 || answered.is_some_and(is_new) {
-            let end = Position { entry: answered.unwrap_or(0), read: self.reads };
-            self.rounds.push_back(Round { at: now, end, before, until: self.requests });
-        }
+        let end = match answered {
+            _ if reads > 0 => End::Read(self.reads),
+            Some(index) if self.last_entry() < Some(index) => End::Entry(index),
+            _ => return,
+        };
+        self.rounds.push_back(Round { at: now, end, before, until: self.requests });
+    }
+
+    fn last_entry(&self) -> Option<LogIndex> {
+        self.rounds.iter().rev().find_map(|round| if let End::Entry(index) = round.end { Some(index) } else { None })
     }
 
     /// Records that the applier has executed the entries up to `index`.
     #[inline]
     pub(super) fn applied(&mut self, now: Instant, index: LogIndex) {
-        self.done.entry = index;
-        self.remove_complete(now);
+        self.remove_complete(now, End::Entry(index));
     }
 
     /// Records that the applier has executed the direct reads up to the number `last`.
     pub(super) fn reads_executed(&mut self, now: Instant, last: u64) {
-        self.done.read = self.done.read.max(last);
-        self.remove_complete(now);
+        self.reads_done = self.reads_done.max(last);
+        self.remove_complete(now, End::Read(last));
     }
 
     /// Number of direct reads that the applier has not reported yet.
     pub(super) fn reads_left(&self) -> u64 {
-        self.reads.saturating_sub(self.done.read)
+        self.reads.saturating_sub(self.reads_done)
     }
 
-    /// Removes the batches that are complete, and updates the pace.
+    /// Removes the batches up to the last one that is complete once the applier has `reached` this work,
+    /// and updates the pace.
     #[inline]
-    fn remove_complete(&mut self, now: Instant) {
-        let Some(first) = self.rounds.front().filter(|round| self.done.has_reached(round.end)) else { return };
-        let (began, before) = (self.executed.0.max(first.at), self.executed.1);
-        while let Some(round) = self.rounds.front().filter(|round| self.done.has_reached(round.end)) {
-            self.executed = (now, round.until);
+    fn remove_complete(&mut self, now: Instant, reached: End) {
+        let mut complete = 0;
+        for (position, round) in self.rounds.iter().enumerate() {
+            match (round.end, reached) {
+                (End::Entry(end), End::Entry(done)) | (End::Read(end), End::Read(done)) if end > done => break,
+                (End::Entry(_), End::Entry(_)) | (End::Read(_), End::Read(_)) => complete = position + 1,
+                _ => {}
+            }
+        }
+        if complete == 0 {
+            return;
+        }
+
+        let (began, before) = (self.executed.0.max(self.rounds[0].at), self.executed.1);
+        self.executed = (now, self.rounds[complete - 1].until);
+        for _ in 0..complete {
             self.rounds.pop_front();
         }
         self.has_caught_up |= self.rounds.is_empty();
@@ -285,6 +295,17 @@ mod tests {
         assert_eq!(backlog.wait(at(50)), Duration::from_millis(45));
         backlog.reads_executed(at(50), BUSY);
         assert_eq!(backlog.wait(at(50)), Duration::ZERO);
+    }
+
+    /// A halted applier reports reads, but no entries.
+    #[test]
+    fn a_finished_read_ends_the_batches_before_it() {
+        let mut backlog = Backlog::new(&Parts::new(|_| {}).config);
+        backlog.end_round(at(1), Some(1), 0);
+        backlog.end_round(at(2), Some(1), 1);
+        backlog.end_round(at(3), Some(2), 0);
+        backlog.reads_executed(at(4), 1);
+        assert_eq!(backlog.len(), 1);
     }
 
     #[test]
