@@ -4,6 +4,10 @@ use bytes::{Bytes, BytesMut};
 
 use crate::wire::{Extensions, FIRST_BODY_LEN, Header, MessageType, Policy, SEAL_GROWTH};
 
+/// Size in bytes of an allocation that consecutive requests of a client share. It is small, because
+/// a front end has a client for each session, and one retained packet keeps its whole chunk alive.
+const CHUNK_LEN: usize = 2048;
+
 /// A complete message.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Message {
@@ -66,6 +70,24 @@ impl MessageHead {
             Ok(cut) if cut.packets == 1 => Some(cut.first_packet()),
             _ => None,
         }
+    }
+
+    /// Like [`single_packet`](Self::single_packet), but the packet is a slice of `chunk`, so that
+    /// most packets need no allocation, not even when they are cloned. Such a packet cannot be
+    /// modified in place, which rules it out for a response (see [`stamp`](crate::wire::stamp)).
+    #[inline(always)]
+    pub(crate) fn single_packet_in(&self, chunk: &mut BytesMut, body: &[u8], packet_max: usize) -> Option<Bytes> {
+        let cut = Cut::new(self, body, packet_max).ok().filter(|cut| cut.packets == 1)?;
+        let mut header = [0; Extensions::HEADER_LEN_MAX];
+        cut.first_header().emit(&mut header);
+
+        let len = cut.header_len + body.len();
+        if chunk.capacity() < len && !chunk.try_reclaim(len) {
+            *chunk = BytesMut::with_capacity(CHUNK_LEN.max(len));
+        }
+        chunk.extend_from_slice(&header[..cut.header_len]);
+        chunk.extend_from_slice(body);
+        Some(chunk.split().freeze())
     }
 
     /// Returns this message header with a hash of `body` added, if the message needs several
@@ -216,8 +238,8 @@ impl<'a> Cut<'a> {
     }
 
     #[inline(always)]
-    fn first_packet(&self) -> Bytes {
-        let header = Header {
+    const fn first_header(&self) -> Header {
+        Header {
             kind: self.head.kind,
             policy: self.head.policy,
             first: true,
@@ -225,11 +247,15 @@ impl<'a> Cut<'a> {
             rid: self.head.rid,
             order: self.packets,
             extensions: self.head.extensions,
-        };
+        }
+    }
+
+    #[inline(always)]
+    fn first_packet(&self) -> Bytes {
         // Not `vec![0; len]`: glibc's `calloc` bypasses the cache of the thread.
         let mut packet = Vec::with_capacity(self.header_len + self.first.len());
         packet.resize(self.header_len, 0);
-        header.emit(&mut packet);
+        self.first_header().emit(&mut packet);
         packet.extend_from_slice(self.first);
         packet.into()
     }
@@ -326,6 +352,28 @@ mod tests {
             assert_eq!(cut(&head, &numbered(PAYLOAD_MAX), C_PACKET_MAX).len(), 1);
             assert_eq!(cut(&head, &numbered(PAYLOAD_MAX + 1), C_PACKET_MAX).len(), 2);
         }
+    }
+
+    #[test]
+    fn packets_that_share_a_chunk_equal_those_with_their_own_memory() {
+        let mut head = head(MessageType::Request, Policy::Replicated);
+        head.extensions.session = Some(Session { client: 7, seq: 8, first_unacked: 6 });
+        let packet_max = 2 * CHUNK_LEN;
+        let mut chunk = BytesMut::new();
+
+        // Retained packets must survive both the reuse and the replacement of a chunk.
+        let mut retained = Vec::new();
+        for len in (0..=packet_max).step_by(7) {
+            let body = numbered(len);
+            let packet = head.single_packet_in(&mut chunk, &body, packet_max);
+            let expected = head.single_packet(&body, packet_max);
+            assert_eq!(packet, expected);
+            if len % 5 == 0 {
+                retained.push((packet, expected));
+            }
+        }
+        assert!(retained.iter().all(|(packet, expected)| packet == expected));
+        assert_eq!(retained.last(), Some(&(None, None)), "the largest body needs two packets");
     }
 
     #[test]

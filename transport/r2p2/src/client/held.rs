@@ -143,6 +143,7 @@ impl Held {
 
     /// Returns the earliest timer among the operations that the client has not sent yet, with its
     /// operation.
+    #[inline]
     pub(crate) fn next_timer(&self) -> Option<(Instant, &Operation)> {
         let &(wake, ticket) = self.timers.front()?;
         self.locate(ticket).map(|(length, at)| (wake, &self.queues[length][at].1))

@@ -406,6 +406,7 @@ impl Client {
     }
 
     /// Returns the next action for the caller; see the [contract](Self#contract).
+    #[inline(always)]
     pub fn poll_output(&mut self, now: Instant) -> ClientOutput {
         if self.cx.output.packets() == 0 && self.held.len() > 0 {
             self.send_held(now);
@@ -538,6 +539,7 @@ impl Client {
 
     /// Returns since when the client has been waiting for any reply, or `None` if it waits for
     /// none. Admin requests do not count.
+    #[inline]
     pub fn silent_since(&self) -> Option<Instant> {
         self.sender.silent_since(&self.sessions)
     }
@@ -776,8 +778,10 @@ impl Client {
         };
         let Sessions { table, updates } = &self.sessions;
         consider(self.held.next_timer().map(|(at, _)| at), "give up held operation");
-        consider(updates.contact_lost_at(table), "report lost contact");
-        consider(updates.keep_alive_at(table), "keep the session alive");
+        if self.cx.config.session_expiry.is_some() {
+            consider(updates.contact_lost_at(table), "report lost contact");
+            consider(updates.keep_alive_at(table), "keep the session alive");
+        }
         consider(updates.sack_at(), "name missing messages");
         consider(self.cx.output.next_paced(), "send the next packet of a long request");
         consider(self.held.pause_end(now, self.sender.congestion()), "end the pause");

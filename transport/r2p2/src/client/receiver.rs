@@ -79,25 +79,18 @@ impl Receiver {
         };
 
         let (id, began) = sender.note_reply(id, at, arrived);
-        let progress = if header.first && header.last {
-            let body = cx.reassembler.pass_through(header, payload);
-            body.map(|body| Progress::Complete(Message::of(header, body), now))
-        } else {
-            cx.reassembler.assemble(now, from, header, payload)
-        };
-        match progress {
-            Ok(Progress::Complete(reply, _)) => {
-                let extensions = &reply.extensions;
-                let response = Response { now, arrived: began, from, extensions, operations: 1, len: reply.body.len() };
-                if extensions.status == Some(ReplyStatus::NotLeader) {
-                    self.note_epoch(&response);
-                    sender.handle_not_leader(now, id, sessions, cx);
-                    return;
-                }
-                if held.len() > 0 {
-                    sender.note_answered_alone(id, &response, &cx.config);
-                }
-                self.handle_reply(id, &response, reply.body, sender, sessions, cx);
+        let response = |extensions, len| Response { now, arrived: began, from, extensions, operations: 1, len };
+        if header.first && header.last {
+            match cx.reassembler.pass_through(header, payload) {
+                Ok(body) => self.handle_reply(id, &response(extensions, body.len()), body, held, sender, sessions, cx),
+                Err(reject) => cx.counters.rejected.count(&reject),
+            }
+            return;
+        }
+
+        match cx.reassembler.assemble(now, from, header, payload) {
+            Ok(Progress::Complete(Message { extensions, body, .. }, _)) => {
+                self.handle_reply(id, &response(&extensions, body.len()), body, held, sender, sessions, cx);
             }
             Ok(Progress::Copy) if sender.downloads().began(id).is_some() => {}
             Ok(_) => sender.handle_part(id, datagram),
@@ -177,16 +170,26 @@ impl Receiver {
     }
 
     /// Processes a complete reply to the only operation of the request `id`.
-    #[inline]
+    #[expect(clippy::too_many_arguments, reason = "the parts of the client are borrowed separately")]
     fn handle_reply(
         &mut self,
         id: RequestId,
         response: &Response<'_>,
         body: Bytes,
+        held: &Held,
         sender: &mut Sender,
         sessions: &mut Sessions,
         cx: &mut Context,
     ) {
+        if response.extensions.status == Some(ReplyStatus::NotLeader) {
+            self.note_epoch(response);
+            sender.handle_not_leader(response.now, id, sessions, cx);
+            return;
+        }
+        if held.len() > 0 {
+            sender.note_answered_alone(id, response, &cx.config);
+        }
+
         let role = self.take_signals(id, response, sender, sessions, cx);
         if matches!(role, Some(Role::Open { .. })) {
             self.handle_session_opened(id, response, body, sender, sessions, cx);

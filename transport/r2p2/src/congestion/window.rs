@@ -148,9 +148,14 @@ impl Window {
     /// `cost` exceeds the window. It is at most [`PAUSE_MAX`].
     #[inline]
     pub fn pause(&self, cost: usize, round_trip: Duration) -> Duration {
-        if cost as f64 <= self.size || self.shrunk.is_none() {
+        if self.shrunk.is_none() || cost as f64 <= self.size {
             return Duration::ZERO;
         }
+        self.pause_for_excess(cost, round_trip)
+    }
+
+    #[cold]
+    fn pause_for_excess(&self, cost: usize, round_trip: Duration) -> Duration {
         let seconds = round_trip.max(TARGET_DELAY).as_secs_f64() * (cost as f64 / self.size - 1.0);
         Duration::from_secs_f64(seconds.min(PAUSE_MAX.as_secs_f64()))
     }

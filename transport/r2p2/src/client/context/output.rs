@@ -79,13 +79,19 @@ impl Output {
         }
     }
 
+    /// Returns whether any paced packet waits for its time.
+    #[inline]
+    pub(crate) fn is_pacing(&self) -> bool {
+        !self.paced.is_empty()
+    }
+
     /// Returns the time at which the next paced packet is due.
     pub(crate) fn next_paced(&self) -> Option<Instant> {
         self.paced.first_key_value().map(|((at, ..), _)| *at)
     }
 
     /// Queues the paced packets that are due, unless their request has ended.
-    #[inline]
+    #[inline(never)]
     pub(crate) fn release(&mut self, now: Instant, is_outstanding: impl Fn(RequestId) -> bool) {
         while let Some(first) = self.paced.first_entry().filter(|first| first.key().0 <= now) {
             let ((_, id, _), packet) = first.remove_entry();

@@ -6,7 +6,7 @@ mod upload;
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use bytes::Bytes;
+use bytes::{Bytes, BytesMut};
 use rand::Rng;
 
 use super::config::ClientConfig;
@@ -123,6 +123,15 @@ pub(crate) struct Transmission {
     pub(crate) timing: Option<Timing>,
     /// Id of the cluster, or 0 while it is not known.
     pub(crate) cluster: u64,
+}
+
+/// Memory that the transmissions of all requests reuse.
+#[derive(Debug, Default)]
+pub(crate) struct Buffers {
+    /// The body of the bundle that is being written.
+    items: BundleWriter,
+    /// The unused rest of the allocation that the latest packets share.
+    chunk: BytesMut,
 }
 
 /// A request that waits for its replies. It has one operation, or several if it is a bundle.
@@ -306,6 +315,9 @@ impl Request {
 
     /// Returns the earliest deadline of the operations.
     pub(crate) fn deadline(&self) -> Instant {
+        if self.operations.len() == 1 {
+            return self.operations[0].deadline;
+        }
         self.operations.iter().fold(Instant::FAR_FUTURE, |earliest, operation| earliest.min(operation.deadline))
     }
 
@@ -461,7 +473,7 @@ impl Request {
         now: Instant,
         Transmission { part, path, session, timing, cluster }: Transmission,
         config: &ClientConfig,
-        items: &mut BundleWriter,
+        Buffers { items, chunk }: &mut Buffers,
         emit: &mut impl FnMut(Bytes),
     ) {
         let admin = self.role.is_admin();
@@ -483,35 +495,47 @@ impl Request {
             verify!(has_all && len <= config.packet_max, "a bundle fits one packet, and has {len} bytes");
             items.as_bytes()
         };
-        let has_several_packets = head.extensions.header_len() + body.len() > config.packet_max;
-        let written = match &mut self.role {
-            Role::Plain { handshake, .. } if has_several_packets => {
-                *handshake = true;
-                write_first_packet(&head, body, config.packet_max, emit)
-            }
-            _ => {
-                if has_several_packets {
-                    let name = session.map(|session| (session.client, session.seq));
-                    head.extensions.no_handshake = true;
-                    head.extensions.digest =
-                        Some(*self.digest.get_or_insert_with(|| digest(&DigestKey::default(), name, body)));
-                }
-                let packet_max = config.packet_max;
-                match &mut self.upload {
-                    Some(upload) => {
-                        let (chosen, inquires) = upload.take(now, part);
-                        let written = write_chosen_packets(&head, body, packet_max, chosen.iter().copied(), emit);
-                        if inquires {
-                            emit(write_inquiry(&head, now, upload.packets()));
-                        }
-                        written.map(drop)
+
+        match head.single_packet_in(chunk, body, config.packet_max) {
+            Some(packet) => emit(packet),
+            None => self.write_large(now, part, head, config.packet_max, emit),
+        }
+    }
+
+    /// Emits the packets for one transmission of an operation that does not fit into one packet.
+    #[inline(never)]
+    fn write_large(
+        &mut self,
+        now: Instant,
+        part: Part,
+        mut head: MessageHead,
+        packet_max: usize,
+        emit: &mut dyn FnMut(Bytes),
+    ) {
+        let body = &self.operations[0].body;
+        let written = if let Role::Plain { handshake, .. } = &mut self.role {
+            *handshake = true;
+            write_first_packet(&head, body, packet_max, emit)
+        } else {
+            let name = head.extensions.session.map(|session| (session.client, session.seq));
+            let digest = self.digest.get_or_insert_with(|| digest(&DigestKey::default(), name, body));
+            head.extensions.digest = Some(*digest);
+            head.extensions.no_handshake = true;
+
+            match &mut self.upload {
+                Some(upload) => {
+                    let (chosen, inquires) = upload.take(now, part);
+                    let written = write_chosen_packets(&head, body, packet_max, chosen.iter().copied(), emit);
+                    if inquires {
+                        emit(write_inquiry(&head, now, upload.packets()));
                     }
-                    None => write_chosen_packets(&head, body, packet_max, 0..u16::MAX, emit).map(|packets| {
-                        if packets > 1 && matches!(self.role, Role::Session { .. }) {
-                            self.upload = Some(Box::new(Upload::new(now, packets)));
-                        }
-                    }),
+                    written.map(drop)
                 }
+                None => write_chosen_packets(&head, body, packet_max, 0..u16::MAX, emit).map(|packets| {
+                    if packets > 1 && matches!(self.role, Role::Session { .. }) {
+                        self.upload = Some(Box::new(Upload::new(now, packets)));
+                    }
+                }),
             }
         };
         verify!(written.is_ok(), "a body within request_max fits into the packets: {written:?}");
@@ -578,9 +602,12 @@ impl Request {
     /// Makes the next retransmission due after `wait`, plus a jitter of up to a quarter of `wait`.
     /// An operation without a session is never retransmitted.
     pub(crate) fn retry_after(&mut self, now: Instant, wait: Duration, rng: &mut impl Rng) {
-        let jitter = wait / 4 * rng.random_range(0..1024) / 1024;
+        // Divisions of a `Duration` would cost several times as much.
+        let wait = wait.as_nanos();
+        let jitter = wait / 4 * u128::from(rng.random_range(0..1024_u32)) / 1024;
         if !matches!(self.role, Role::Plain { .. }) {
-            self.copies.retry_at = now + wait + jitter;
+            let at = u128::from(now.as_nanos()) + wait + jitter;
+            self.copies.retry_at = u64::try_from(at).map_or(Instant::FAR_FUTURE, Instant::from_nanos);
         }
     }
 
@@ -659,7 +686,7 @@ mod tests {
             Instant::ZERO,
             Transmission { part: Part::Whole, path: Path::Full, session: None, timing: None, cluster: 0 },
             &config,
-            &mut BundleWriter::default(),
+            &mut Buffers::default(),
             &mut |packet| packets.push(packet),
         );
         assert_eq!(packets.len(), 1);

@@ -116,6 +116,7 @@ impl Bundles {
     }
 
     /// Makes the new request `id` the one that collects further operations of `class`.
+    #[inline]
     pub(super) fn open(&mut self, id: RequestId, class: Class, config: &ClientConfig) {
         let class = class as usize;
         self.cap.1 = self.cap.1.saturating_sub(1);

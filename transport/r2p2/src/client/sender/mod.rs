@@ -2,8 +2,9 @@
 //!
 //! | Module | Subject |
 //! |---|---|
-//! | `requests` | The table of requests, with their timers |
+//! | `requests` | The table of requests |
 //! | `rids` | Their ids on the wire |
+//! | `timers` | Their timers |
 //! | `bundles` | The requests that still take operations, and the size of bundles |
 //! | `repair` | The retransmission of single packets of a long request |
 //! | `downloads` | The pulls for the packets of a long reply |
@@ -13,6 +14,7 @@ mod downloads;
 mod repair;
 mod requests;
 mod rids;
+mod timers;
 
 use std::time::Duration;
 
@@ -23,12 +25,12 @@ use super::congestion::{Congestion, Length, Sample};
 use super::context::{Context, Datagram};
 use super::ids::RequestId;
 use super::outcome::{Class, Completion, NotExecuted, Outcome, Target, Ticket};
-use super::request::{Destinations, Operation, Part, Path, Request, Role, Transmission};
+use super::request::{Buffers, Destinations, Operation, Part, Path, Request, Role, Transmission};
 use super::routing::{Paths, Routing};
 use super::session::{COLLECTED_FOR, Sessions};
 use crate::message::{MessageHead, write_packets};
 use crate::rtt::RttEstimator;
-use crate::wire::{self, BundleWriter, Extensions, Header, Mark, MessageType, Policy, Timing};
+use crate::wire::{self, Extensions, Header, Mark, MessageType, Policy, Timing};
 use crate::{Address, Instant};
 
 use bundles::Bundles;
@@ -57,9 +59,7 @@ pub(crate) struct Response<'a> {
 pub(crate) struct Sender {
     requests: Requests,
     bundles: Bundles,
-    /// Reusable buffer for the body of the bundle (a request with several operations) that is being
-    /// sent.
-    items: BundleWriter,
+    buffers: Buffers,
     /// New requests whose first packets the caller has not fetched with `poll_output` yet.
     fresh: Vec<RequestId>,
     downloads: Downloads,
@@ -81,7 +81,7 @@ impl Sender {
         Self {
             requests: Requests::new(cx.rng.random(), config.rid_count),
             bundles: Bundles::new(),
-            items: BundleWriter::default(),
+            buffers: Buffers::default(),
             fresh: Vec::new(),
             downloads: Downloads::default(),
             congestion: Congestion::new(config),
@@ -172,7 +172,7 @@ impl Sender {
 
     /// Sends every request that has not been transmitted yet. New operations are batched into such
     /// requests until the caller next polls for outgoing packets.
-    #[inline]
+    #[inline(never)]
     pub(crate) fn send_unsent(&mut self, now: Instant, sessions: &Sessions, cx: &mut Context) {
         while self.bundles.has_unsent()
             && let Some(id) = self.bundles.take()
@@ -188,11 +188,15 @@ impl Sender {
     /// Queues the packets that are due: new requests, pulls, and paced packets of long requests.
     #[inline]
     pub(crate) fn send_due(&mut self, now: Instant, sessions: &Sessions, cx: &mut Context) {
-        self.send_unsent(now, sessions, cx);
+        if self.bundles.has_unsent() {
+            self.send_unsent(now, sessions, cx);
+        }
         if !self.downloads.is_empty() && cx.output.packets() == 0 {
             self.downloads.send_pulls(now, &mut self.congestion, cx);
         }
-        cx.output.release(now, |id| self.requests.find(id).is_some());
+        if cx.output.is_pacing() {
+            cx.output.release(now, |id| self.requests.find(id).is_some());
+        }
     }
 
     /// Records that the caller now takes the first packets of all new requests.
@@ -277,7 +281,7 @@ impl Sender {
             .then(|| Timing::of_request(left, self.congestion.pressure(now)));
         let mut emit = |packet| cx.output.send_to_all(&to, packet);
         let copy = Transmission { part, path: to.path, session, timing, cluster: cx.cluster };
-        request.write_copy(now, copy, &cx.config, &mut self.items, &mut emit);
+        request.write_copy(now, copy, &cx.config, &mut self.buffers, &mut emit);
 
         let claim = request.claim().filter(|_| part == Part::Whole);
         let paced = claim.map_or(Duration::ZERO, |claim| self.congestion.pacing(claim, left));
@@ -468,7 +472,12 @@ impl Sender {
     /// the reply's first packet.
     #[inline]
     pub(crate) fn note_reply(&mut self, id: RequestId, at: usize, arrived: Instant) -> (RequestId, Instant) {
-        self.note_answered(id, 1);
+        let Some(request) = self.requests.find_mut(id) else { return (id, arrived) };
+        self.bundles.note_answered(request, 1);
+        if request.operations().len() == 1 {
+            return (id, request.note_reply(arrived));
+        }
+
         // The packets of a long reply need a timer of their own.
         let id = self.requests.detach(id, at);
         let began = self.requests.find_mut(id).map_or(arrived, |request| request.note_reply(arrived));

@@ -4,6 +4,7 @@ use std::collections::{BTreeSet, VecDeque};
 use std::time::Duration;
 
 use super::rids::Rids;
+use super::timers::{Timer, Timers};
 use crate::Instant;
 use crate::client::congestion::Claim;
 use crate::client::ids::{RequestId, SLOTS_MAX};
@@ -32,8 +33,8 @@ pub(crate) struct Requests {
     /// (the request id on the wire) and internal id. Each keeps the rid of the original request.
     /// The index `rids` cannot find them, because it maps that rid to another request.
     detached: BTreeSet<(u16, RequestId)>,
-    /// Timers of the requests, as ([`Slot::wake`], id).
-    timers: BTreeSet<(Instant, RequestId)>,
+    /// A request's timer may be set to the deadline of an operation that has ended since.
+    timers: Timers,
     /// The requests that have timed out and whose retransmission is deferred, ordered by the time
     /// of their latest transmission.
     withheld: BTreeSet<(Instant, RequestId)>,
@@ -48,8 +49,6 @@ pub(crate) struct Requests {
 #[derive(Debug)]
 struct Slot {
     id: RequestId,
-    /// Time at which the request's timer fires. It may be the deadline of an operation that has ended.
-    wake: Option<Instant>,
     request: Option<Request>,
 }
 
@@ -65,7 +64,7 @@ impl Requests {
             admin_in_flight: 0,
             rids: Rids::new(first_rid, rid_count),
             detached: BTreeSet::new(),
-            timers: BTreeSet::new(),
+            timers: Timers::new(),
             withheld: BTreeSet::new(),
             newest_answered: None,
             oldest: None,
@@ -213,11 +212,9 @@ impl Requests {
 
     /// Sets the timer of a request to its [wake time](Request::wake_time).
     pub(super) fn arm(&mut self, id: RequestId) {
-        let Some(at) = self.find(id).map(Request::wake_time) else { return };
-        if let Some(before) = self.slots[id.slot()].wake.replace(at) {
-            self.timers.remove(&(before, id));
+        if let Some(at) = self.find(id).map(Request::wake_time) {
+            self.timers.set(id, at);
         }
-        self.timers.insert((at, id));
     }
 
     /// Returns whether the request `id` can skip its first retransmission, because the oldest
@@ -277,12 +274,12 @@ impl Requests {
 
     /// Returns the request with the earliest timer, if that timer is due.
     pub(super) fn due(&self, now: Instant) -> Option<RequestId> {
-        self.timers.first().filter(|(at, _)| *at <= now).map(|(_, id)| *id)
+        self.timers.first().filter(|timer| timer.at <= now).map(|timer| timer.id)
     }
 
     /// Returns the time of the earliest timer, and what the client does then.
     pub(crate) fn next_timer(&self) -> Option<(Instant, &'static str)> {
-        let &(at, id) = self.timers.first()?;
+        let Timer { at, id } = self.timers.first()?;
         Some((at, self.find(id)?.timer_reason(at)))
     }
 
@@ -291,15 +288,16 @@ impl Requests {
     /// transmission.
     pub(super) fn check(&self, is_unsent: impl Fn(RequestId) -> bool) -> Result<(), String> {
         let (mut timers, mut in_flight, mut admin) = (0, 0, 0);
-        for (&Slot { id, wake, .. }, request) in self.iter() {
+        for (&Slot { id, .. }, request) in self.iter() {
             let (rid, operations) = (request.rid(), request.operations().len());
             invariant!(operations > 0, "{id:?} has no operation");
             invariant!(is_unsent(id) == (request.attempts() == 0), "{id:?} was sent {} times", request.attempts());
-            let has_timer = wake.is_some_and(|at| at <= request.wake_time() && self.timers.contains(&(at, id)));
+            let timer = self.timers.get(id);
+            let has_timer = timer.is_some_and(|timer| timer.id == id && timer.at <= request.wake_time());
             invariant!(has_timer || is_unsent(id), "{id:?} has no timer by its wake time");
             let owner = self.rids.find(rid);
             invariant!(owner == Some(id) || owner.is_some() && self.detached.contains(&(rid, id)), "{id:?} has no rid");
-            timers += usize::from(wake.is_some());
+            timers += usize::from(timer.is_some());
             in_flight += if request.role().is_operation() { operations } else { 0 };
             admin += usize::from(request.role().is_admin());
         }
@@ -331,14 +329,14 @@ impl Requests {
 
     /// Reserves an entry in the table of requests in flight, for a request whose first operation
     /// has `ticket`. Returns the request's id and an empty list for its operations.
-    #[inline]
+    #[inline(always)]
     fn reserve(&mut self, ticket: Ticket) -> (RequestId, VecDeque<Operation>) {
         let slot = self.vacant.pop().unwrap_or(self.slots.len() as u32);
         verify!((slot as usize) < SLOTS_MAX, "the limits of the configuration bound the slots");
         let id = RequestId::new(ticket, slot);
         match self.slots.get_mut(slot as usize) {
             Some(slot) => slot.id = id,
-            None => self.slots.push(Slot { id, wake: None, request: None }),
+            None => self.slots.push(Slot { id, request: None }),
         }
         (id, self.spare.pop().unwrap_or_default())
     }
@@ -347,11 +345,8 @@ impl Requests {
     /// request's id on the wire (rid), unless another request shares that rid and takes it over.
     fn remove(&mut self, id: RequestId) {
         self.set_withheld(id, false);
-        let slot = &mut self.slots[id.slot()];
-        let Some(request) = slot.request.take() else { return };
-        if let Some(wake) = slot.wake.take() {
-            self.timers.remove(&(wake, id));
-        }
+        let Some(request) = self.slots[id.slot()].request.take() else { return };
+        self.timers.cancel(id);
         let rid = request.rid();
         self.vacant.push(id.slot() as u32);
         self.spare.push(request.into_operations());

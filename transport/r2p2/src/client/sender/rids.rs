@@ -54,6 +54,7 @@ impl Rids {
         self.place(rid).into_iter().for_each(|at| self.recent[at] = Some(id));
     }
 
+    #[inline]
     pub(super) fn release(&mut self, rid: u16) {
         let owner = self.place(rid).and_then(|at| self.recent[at].take());
         self.in_flight -= usize::from(owner.is_some());
@@ -77,6 +78,7 @@ impl Rids {
 
     /// Assigns the next free 16-bit wire id to the request `owner`. Returns `None` if all ids are
     /// in flight.
+    #[inline]
     fn take(&mut self, owner: Option<RequestId>) -> Option<u16> {
         let count = usize::from(self.last) + 1;
         if self.in_flight == count {
