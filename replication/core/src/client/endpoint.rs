@@ -100,8 +100,9 @@ impl Endpoint {
         };
         let probing = config.sessions.then(|| Probing { request: Query::Members.encode(), delivery });
         let config = ClientConfig { nodes: directory.addresses(), probing, direct_reads, bundle_max, ..config };
-        let search = Search::new(group_id, config.sessions);
-        Self { core: Client::new(config, seed), directory, search, seen: Observations::default(), is_completing: false }
+        let core = Client::new(config, seed);
+        let search = Search::new(group_id, core.config());
+        Self { core, directory, search, seen: Observations::default(), is_completing: false }
     }
 
     /// Accepts an operation, and returns the ticket that identifies its completion. See
@@ -293,13 +294,13 @@ impl Endpoint {
                 ClientOutput::Transmit { target: Target::Address(address), packet } => {
                     return EndpointOutput::Transmit { to: Recipient::Address(address), packet };
                 }
+                ClientOutput::Done(completion) if self.search.owns(completion.ticket) => {
+                    let Self { core, directory, search, seen, .. } = self;
+                    search.handle_completion(now, &completion, core, directory, seen);
+                }
                 ClientOutput::Done(completion) => {
-                    if let Some(other) =
-                        self.search.take(now, completion, &mut self.core, &mut self.directory, &mut self.seen)
-                    {
-                        self.is_completing = self.search.outstanding() == 0;
-                        return EndpointOutput::Done(other);
-                    }
+                    self.is_completing = self.search.outstanding() == 0;
+                    return EndpointOutput::Done(completion);
                 }
                 ClientOutput::Timeout(at, why) => {
                     let (at, why) =

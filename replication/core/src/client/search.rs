@@ -9,7 +9,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use r2p2::client::{Client, Completion, KeyRefusal, Outcome, Ticket};
+use r2p2::client::{Client, ClientConfig, Completion, KeyRefusal, NewestEpoch, Outcome, Ticket};
 use r2p2::{Address, Instant};
 
 use super::directory::Directory;
@@ -73,6 +73,8 @@ r2p2::counters! {
 pub(super) struct Search {
     group: GroupId,
     enabled: bool,
+    /// How long the client may go without any reply before it asks all nodes for the membership.
+    silence: Duration,
     /// The membership queries in flight, each with the time at which the client cancels it.
     asked: BTreeMap<Ticket, Instant>,
     /// When the last membership query was sent.
@@ -92,12 +94,13 @@ pub(super) struct Search {
 }
 
 impl Search {
-    /// Creates the state of a client's search for the members of its group. If `enabled` is false,
-    /// the client never queries the membership.
-    pub(super) fn new(group: GroupId, enabled: bool) -> Self {
+    /// Creates the state of a client's search for the members of its group. A client without
+    /// sessions never queries the membership.
+    pub(super) fn new(group: GroupId, config: &ClientConfig) -> Self {
         Self {
             group,
-            enabled,
+            enabled: config.sessions,
+            silence: SILENCE.max(config.retransmit_min * SILENCE_TIMEOUTS),
             asked: BTreeMap::new(),
             asked_at: None,
             answered_at: Instant::ZERO,
@@ -112,29 +115,48 @@ impl Search {
 
     /// Sends the membership queries that are due. Returns the time at which this method must be
     /// called again at the latest, if there is one.
+    #[inline]
     pub(super) fn advance(&mut self, now: Instant, core: &mut Client, directory: &Directory) -> Option<Instant> {
         if !self.enabled {
             return None;
         }
+        let next_cancel = if self.asked.is_empty() { None } else { self.cancel_overdue(now, core) };
+
+        let newer = core.newest_epoch().filter(|newest| newest.epoch > directory.epoch());
+        let silent_at = core.silent_since().map(|since| since + self.silence);
+        let is_silent = silent_at.is_some_and(|at| at <= now) || core.waits_for_cluster();
+        if newer.is_none() && !is_silent {
+            self.pause = PAUSE_MIN;
+            return next_cancel.into_iter().chain(silent_at).min();
+        }
+        next_cancel.or_else(|| Some(self.ask_if_due(now, newer, is_silent, core, directory)))
+    }
+
+    /// Cancels the queries that have timed out. Returns the next time to do so, unless no query is
+    /// in flight.
+    #[cold]
+    fn cancel_overdue(&mut self, now: Instant, core: &mut Client) -> Option<Instant> {
         for (ticket, until) in &mut self.asked {
             if *until <= now {
-                // The cancelled question ends in `take`.
+                // The cancelled query ends in `handle_completion`.
                 *until = Instant::FAR_FUTURE;
                 core.cancel(now, *ticket);
             }
         }
-        let newer = core.newest_epoch().filter(|newest| newest.epoch > directory.epoch());
-        let silence = silence(core);
-        let silent_at = core.silent_since().map(|since| since + silence);
-        let lacks_cluster = core.waits_for_cluster();
-        let is_silent = silent_at.is_some_and(|at| at <= now) || lacks_cluster;
-        if newer.is_none() && !is_silent {
-            self.pause = PAUSE_MIN;
-            return self.asked.values().copied().chain(silent_at).min();
-        }
-        if !self.asked.is_empty() {
-            return self.asked.values().copied().min();
-        }
+        self.asked.values().copied().min()
+    }
+
+    /// Sends a round of queries, unless the pause after the previous round still lasts. Returns the
+    /// time at which these queries time out, or else the pause ends.
+    #[cold]
+    fn ask_if_due(
+        &mut self,
+        now: Instant,
+        newer: Option<NewestEpoch>,
+        is_silent: bool,
+        core: &mut Client,
+        directory: &Directory,
+    ) -> Instant {
         // A node that has answered since the last question can answer this one too. The pause is
         // for the nodes that did not.
         let alive = newer.filter(|newest| self.asked_at.is_none_or(|asked| newest.at > asked));
@@ -158,7 +180,7 @@ impl Search {
                 self.ask_next(now, core, directory);
             }
             let asked = self.asked.len() as u64;
-            *match (lacks_cluster, is_silent) {
+            *match (core.waits_for_cluster(), is_silent) {
                 (true, _) => &mut self.counters.asked_for_cluster,
                 (false, true) => &mut self.counters.asked_in_silence,
                 (false, false) => &mut self.counters.asked_for_newer,
@@ -167,25 +189,29 @@ impl Search {
             self.not_before = now + self.pause;
             self.pause = (self.pause * 2).min(PAUSE_MAX);
         }
-        self.asked.values().copied().min().or(Some(self.not_before))
+        self.asked.values().copied().min().unwrap_or(self.not_before)
     }
 
-    /// Consumes `completion` and returns `None` if it belongs to a membership query of this search.
-    /// Returns the completion of any other operation to the caller.
-    pub(super) fn take(
+    /// Returns whether `ticket` belongs to a membership query of this search.
+    #[inline]
+    pub(super) fn owns(&self, ticket: Ticket) -> bool {
+        !self.asked.is_empty() && self.asked.contains_key(&ticket)
+    }
+
+    /// Handles the end of a membership query that this search [owns](Self::owns).
+    #[cold]
+    pub(super) fn handle_completion(
         &mut self,
         now: Instant,
-        completion: Completion,
+        completion: &Completion,
         core: &mut Client,
         directory: &mut Directory,
         seen: &mut Observations,
-    ) -> Option<Completion> {
-        if self.asked.remove(&completion.ticket).is_none() {
-            return Some(completion);
-        }
+    ) {
+        self.asked.remove(&completion.ticket);
         let Outcome::Ok(report) = &completion.outcome else {
             self.counters.unanswered += 1;
-            return None;
+            return;
         };
         // Failure that this prevents: the round trip is longer than the pause, and each useless
         // answer causes the next query at once.
@@ -193,14 +219,14 @@ impl Search {
         // Every key may ask for the members, unless it is revoked.
         if AdminReply::forbidden(report).is_some() {
             core.refuse_key(KeyRefusal::Revoked);
-            return None;
+            return;
         }
         let report = match MembersReport::decode(report) {
             Some(report) => Some(report),
             None if AdminReply::waiting(report).is_some() => None,
             None => {
                 self.counters.unreadable += 1;
-                return None;
+                return;
             }
         };
         if core.waits_for_cluster() {
@@ -211,22 +237,22 @@ impl Search {
         }
         let Some(report) = report else {
             seen.note_waiting(now);
-            return None;
+            return;
         };
         if guard!("client-reaches-other-group", report.group != self.group) {
             self.counters.other_group += 1;
             seen.note_other_group(now, report.group);
-            return None;
+            return;
         }
         seen.note_report(now, report.leader.is_some());
         if !self.follow_cluster(now, &report, core, directory) {
             self.counters.other_cluster += 1;
-            return None;
+            return;
         }
         let before = directory.epoch();
         if !directory.learn(&report.membership) {
             self.counters.nothing_new += 1;
-            return None;
+            return;
         }
         verify!(directory.epoch() > before, "a client adopts only a newer membership");
         verify!(
@@ -239,7 +265,6 @@ impl Search {
             tracing::info!(epoch = directory.epoch(), nodes = ?directory.nodes(), "the membership has changed");
         }
         core.set_nodes(now, &directory.addresses());
-        None
     }
 
     /// Returns whether `report` comes from the client's cluster. First adopts the report's cluster
@@ -263,12 +288,12 @@ impl Search {
         }
         if ours != 0 {
             let Some(since) = core.silent_since() else { return false };
-            let (silence, silent_for) = (silence(core), now.since(since));
+            let silent_for = now.since(since);
             self.unserved_since.take_if(|unserved| *unserved < core.last_heard());
             let unserved_for = now.since(*self.unserved_since.get_or_insert(since));
             let is_gone = self.own_heard <= since;
-            let is_replaced = unserved_for >= SILENCES_WITHOUT_LEADER * silence;
-            if silent_for < 2 * silence || !(is_gone || is_replaced) {
+            let is_replaced = unserved_for >= SILENCES_WITHOUT_LEADER * self.silence;
+            if silent_for < 2 * self.silence || !(is_gone || is_replaced) {
                 guard!("client-leaves-live-cluster");
                 return false;
             }
@@ -321,10 +346,4 @@ impl Search {
         self.asked.insert(ticket, now + timeout);
         true
     }
-}
-
-/// Returns how long the client may go without any reply before it asks all nodes for the current
-/// membership.
-fn silence(core: &Client) -> Duration {
-    SILENCE.max(core.config().retransmit_min * SILENCE_TIMEOUTS)
 }
