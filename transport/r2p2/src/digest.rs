@@ -36,10 +36,7 @@ pub fn digest(key: &DigestKey, session: Option<(u64, u64)>, body: &[u8]) -> Dige
 /// [`digest`], but the caller chooses the three words.
 pub fn digest_of(key: &DigestKey, words: [u64; 3], body: &[u8]) -> Digest {
     let mut hasher = SipHasher13::new_with_key(&key.0);
-    for word in words {
-        // The hasher writes the bytes in the machine's native order.
-        hasher.write_u64(word.to_le());
-    }
+    hasher.write(words.map(u64::to_le_bytes).as_flattened());
     // `as_u128` would swap the bytes on big-endian machines.
     let hash = hasher.hash(body);
     Digest(u128::from(hash.h1) | u128::from(hash.h2) << 64)

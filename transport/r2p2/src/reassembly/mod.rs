@@ -244,6 +244,7 @@ impl Reassembler {
 
     /// Validates a single-packet message, which needs no reassembly, and returns a copy of its
     /// body.
+    #[inline]
     pub(crate) fn pass_through(&self, header: &Header, body: &[u8]) -> Result<Bytes, Reject> {
         self.check_whole(header, body).map(|()| short::copy(body))
     }

@@ -17,9 +17,10 @@ pub struct Datagram<'a> {
 
 impl<'a> Datagram<'a> {
     /// Parses a UDP payload. If it is malformed, the server counts the reason.
+    #[inline]
     pub fn parse(bytes: &'a [u8]) -> Self {
         match Packet::new_checked(bytes) {
-            Ok(packet) => Self { header: Header::parse(&packet), payload: &bytes[packet.header_len()..] },
+            Ok(packet) => Self { payload: &bytes[packet.header_len()..], header: Header::parse(&packet) },
             Err(error) => Self { header: Err(error), payload: &[] },
         }
     }

@@ -111,6 +111,7 @@ impl Server {
     /// `now` may be the time at which the datagram has arrived in its socket, even if that is before
     /// the time of an earlier call. Pass each `datagram` only once: if it completes a multi-packet
     /// request, it receives the header extensions of that request.
+    #[inline]
     pub fn handle_datagram<'a>(
         &mut self,
         now: Instant,
@@ -249,6 +250,7 @@ pub fn write_response(
 
 /// Handling of received packets.
 impl Server {
+    #[inline]
     fn handle_request<'a>(
         &mut self,
         via: Via,
@@ -365,6 +367,7 @@ impl Server {
 
     /// Returns whether the request of this packet is for the cluster of this server. Admin requests
     /// need no cluster id, because clients use them to learn that id.
+    #[inline]
     fn is_addressed(&mut self, from: Address, header: &Header) -> bool {
         let cluster = header.extensions.cluster;
         let counter = match cluster {

@@ -473,7 +473,12 @@ fn put<'a>(rest: &mut &'a mut [u8], kind: u8, len: usize) -> &'a mut [u8] {
 /// `kind` and the length `LEN`.
 #[inline]
 fn take<const LEN: usize>(rest: &mut &[u8], kind: u8) -> Option<[u8; LEN]> {
-    let (value, after) = rest.strip_prefix(&[kind, LEN as u8])?.split_first_chunk()?;
+    let [next_kind, next_len, after @ ..] = *rest else { return None };
+    if *next_kind != kind || usize::from(*next_len) != LEN {
+        return None;
+    }
+
+    let (value, after) = after.split_first_chunk()?;
     *rest = after;
     Some(*value)
 }

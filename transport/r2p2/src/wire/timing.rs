@@ -5,8 +5,9 @@ use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
 
+use super::MessageType;
 use super::extension::timing_offset;
-use super::{MessageType, Packet};
+use super::packet::field;
 use crate::Instant;
 
 /// A congestion signal, similar to ECN. It says that a message has waited in a persistent queue,
@@ -154,14 +155,23 @@ impl fmt::Display for Timing {
 /// the response.
 #[inline]
 pub fn stamp(now: Instant, load: Mark, packet: Bytes) -> Bytes {
-    let response = Packet::new_checked(&packet[..]).ok().filter(|view| view.kind() == MessageType::Response);
-    let Some(at) = response.and_then(|view| timing_offset(&packet[..view.header_len()])) else { return packet };
+    let Some(at) = response_header(&packet).and_then(timing_offset) else { return packet };
     let mut packet = BytesMut::from(packet);
     if let Some(micros) = packet[at..].first_chunk_mut() {
         let held = u32::from_be_bytes(*micros).wrapping_add(micros_of(now)).min(HELD_MAX);
         *micros = (u32::from(load.0) << HELD_BITS | held).to_be_bytes();
     }
     packet.freeze()
+}
+
+/// Returns the header of `packet` if it is a response. This server has written the packet, so it
+/// needs no validation.
+#[inline]
+fn response_header(packet: &[u8]) -> Option<&[u8]> {
+    if packet.get(field::TYPE_POLICY)? >> 4 != MessageType::Response as u8 {
+        return None;
+    }
+    packet.get(..packet[field::HEADER_SIZE].into())
 }
 
 /// Returns the lowest 32 bits of a time in µs.
@@ -173,7 +183,7 @@ const fn micros_of(time: Instant) -> u32 {
 mod tests {
     use super::*;
     use crate::server::write_response;
-    use crate::wire::{Extensions, Header, Session};
+    use crate::wire::{Extensions, Header, Packet, Session};
 
     #[test]
     fn a_mark_keeps_its_excess_within_a_factor_of_one_and_a_half() {
