@@ -65,6 +65,9 @@ pub(crate) struct Options {
     /// unvalidated address may be at most three times as long as the request. Padding the request
     /// thus leaves room for a reply that lists the group's members.
     pub(crate) pad: bool,
+    /// Offset of the extension *key* if the plain packet has one, as [`find_key`] returns it. It is
+    /// the last extension, and the seal replaces it.
+    pub(crate) key_at: Option<usize>,
 }
 
 impl Seal {
@@ -194,18 +197,16 @@ pub(crate) fn find_key(packet: &[u8]) -> Option<(usize, usize)> {
 }
 
 /// Encrypts and authenticates `packet`, and replaces the contents of `to` with the result. Returns
-/// `None` if the packet's header is invalid or would become too long. For `pad`, see
-/// [`Options::pad`].
+/// `None` if the packet's header is invalid or would become too long.
 pub(crate) fn seal(
     packet: &[u8],
     mut seal: Seal,
     (gate, traffic): (GateKey, &Traffic),
-    pad: bool,
+    Options { pad, key_at, .. }: Options,
     to: &mut BytesMut,
 ) -> Option<()> {
     let (header, body) = packet.split_at_checked(usize::from(*packet.get(1)?))?;
-    // The extension with only the number and the rights is the last one.
-    let kept = find_key(packet).map_or(header.len(), |(at, _)| at);
+    let kept = key_at.unwrap_or(header.len());
     let last = HEADER_LEN_MAX - PREFIX_LEN - SEALED_KEY_LEN;
     if !(HEADER_LEN..=last).contains(&kept) {
         return None;
@@ -215,17 +216,22 @@ pub(crate) fn seal(
     let len = header_len + body.len() + SEAL_TAG_LEN;
     let gate_tag = seal.gate_tag(gate, len);
     seal.0[GATE..].copy_from_slice(&gate_tag);
+
     to.clear();
-    to.resize(len, 0);
-    let (new_header, rest) = to.split_at_mut(header_len);
-    let (new_body, tag) = rest.split_at_mut(body.len());
-    new_header[..kept].copy_from_slice(&header[..kept]);
-    (new_header[1], new_header[key_at], new_header[key_at + 1]) = (header_len as u8, KEY, SEALED_KEY_LEN as u8);
-    new_header[key_at + PREFIX_LEN..].copy_from_slice(&seal.0);
-    new_body.copy_from_slice(body);
+    to.extend_from_slice(&header[..kept]);
+    if pad {
+        to.resize(key_at, 0);
+    }
+    to.extend_from_slice(&[KEY, SEALED_KEY_LEN as u8]);
+    to.extend_from_slice(&seal.0);
+    to.extend_from_slice(body);
+    to[1] = header_len as u8;
+
+    let (new_header, new_body) = to.split_at_mut(header_len);
     let room = &mut [0; HEADER_LEN_MAX];
     let associated = seal.associated(header, &new_header[HEADER_LEN..key_at], room);
-    tag.copy_from_slice(traffic.0.seal_in_place_separate_tag(seal.nonce(), associated, new_body).ok()?.as_ref());
+    let tag = traffic.0.seal_in_place_separate_tag(seal.nonce(), associated, new_body).ok()?;
+    to.extend_from_slice(tag.as_ref());
     Some(())
 }
 

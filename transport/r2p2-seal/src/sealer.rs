@@ -86,7 +86,7 @@ impl Sequence {
         if self.buffer.capacity() < needed && !self.buffer.try_reclaim(needed) {
             self.buffer = BytesMut::with_capacity(CHUNK.max(needed));
         }
-        seal(packet, value, (key.gate, traffic), options.pad, &mut self.buffer)?;
+        seal(packet, value, (key.gate, traffic), options, &mut self.buffer)?;
         Some(self.buffer.split().freeze())
     }
 }

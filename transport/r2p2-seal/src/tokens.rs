@@ -52,29 +52,33 @@ impl Tokens {
 
     /// Returns the address token for the client with the key number `client` at `address`. By
     /// echoing it, the client proves that it receives packets there. Never 0.
+    #[inline]
     pub(crate) fn issue(&mut self, now: WallTime, client: u32, address: Address) -> u64 {
         // A NAT may choose another port for each node. But on loopback only the port tells users
         // apart.
         let address = if address.ip().is_loopback() { address } else { Address::new(address.ip(), 0) };
         let period = now / PERIOD;
         let subject = Subject { client, address, period };
-        let cached = &mut self.cache[subject.slot()];
-        if cached.subject == subject && cached.token != 0 {
-            return cached.token;
-        }
+        let cached = &self.cache[subject.slot()];
+        if cached.subject == subject && cached.token != 0 { cached.token } else { self.compute(subject) }
+    }
 
+    /// Computes a token, and caches it.
+    #[cold]
+    fn compute(&mut self, subject: Subject) -> u64 {
+        let Subject { client, address, period } = subject;
         let mut bytes = [0; 6 + Address::LEN];
         bytes[..4].copy_from_slice(&client.to_be_bytes());
         bytes[4..6].copy_from_slice(&(period as u16).to_be_bytes());
         bytes[6..].copy_from_slice(&address.to_bytes());
         let token = self.key.tag(&bytes).max(1);
-        *cached = Cached { subject, token };
+        self.cache[subject.slot()] = Cached { subject, token };
         token
     }
 
     pub(crate) fn is_valid(&mut self, now: WallTime, client: u32, address: Address, token: u64) -> bool {
-        let times = [now, now.saturating_sub(PERIOD), now + PERIOD];
-        token != 0 && times.into_iter().any(|time| self.issue(time, client, address) == token)
+        let mut is_issued_at = |time| self.issue(time, client, address) == token;
+        token != 0 && (is_issued_at(now) || is_issued_at(now.saturating_sub(PERIOD)) || is_issued_at(now + PERIOD))
     }
 }
 

@@ -42,6 +42,7 @@ impl Window {
     }
 
     /// Marks a new packet number as seen in the anti-replay window.
+    #[inline]
     pub(crate) fn insert(&mut self, number: u64) {
         let (len, skipped) = (self.len(), self.next..number);
         if number >= self.next {

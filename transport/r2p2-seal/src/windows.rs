@@ -173,22 +173,25 @@ impl Windows {
     /// old that its sender has replaced it by now.
     #[inline]
     pub(crate) fn forget(&mut self, now: WallTime) {
-        while let Some(&(since, id, salt, owner)) = self.by_age.front()
-            && now.abs_diff(since) > FORGET_AFTER
-        {
-            self.by_age.pop_front();
-            self.known.remove(&id);
-            // Only packets that need no proof can have had a later time.
-            self.horizon = self.horizon.max(salt.time().min(since + CLOCK_TOLERANCE));
-            match self.counts.get_mut(&owner) {
-                Some(count) if *count > 1 => *count -= 1,
-                _ => _ = self.counts.remove(&owner),
-            }
-            verify!(self.is_consistent(), "a forgotten salt is no longer counted");
-            verify!(
-                salt.is_from_the_future(since) || !self.is_fresh(since, salt),
-                "a forgotten salt needs a proof, also if the clock is set back"
-            );
+        while self.by_age.front().is_some_and(|(since, ..)| now.abs_diff(*since) > FORGET_AFTER) {
+            self.forget_oldest();
         }
+    }
+
+    #[cold]
+    fn forget_oldest(&mut self) {
+        let Some((since, id, salt, owner)) = self.by_age.pop_front() else { return };
+        self.known.remove(&id);
+        // Only packets that need no proof can have had a later time.
+        self.horizon = self.horizon.max(salt.time().min(since + CLOCK_TOLERANCE));
+        match self.counts.get_mut(&owner) {
+            Some(count) if *count > 1 => *count -= 1,
+            _ => _ = self.counts.remove(&owner),
+        }
+        verify!(self.is_consistent(), "a forgotten salt is no longer counted");
+        verify!(
+            salt.is_from_the_future(since) || !self.is_fresh(since, salt),
+            "a forgotten salt needs a proof, also if the clock is set back"
+        );
     }
 }

@@ -190,6 +190,7 @@ impl PacketProtector {
 
     /// This client's address token for packets from `socket` to `peer`, or 0 if it has none. The
     /// token proves that the client receives packets at its address.
+    #[inline(always)]
     fn token(&mut self, socket: usize, peer: Address) -> &mut u64 {
         if self.tokens.len() <= socket {
             self.tokens.resize(socket + 1, [0; 2]);
@@ -249,16 +250,18 @@ impl PacketProtector {
         let mut first = 0;
         while let Some(one) = datagrams.get(first) {
             let ((socket, to), packet) = (one.route(), one.packet());
-            let count =
-                datagrams[first..].iter().take_while(|other| std::ptr::eq(&other.packet()[..], &packet[..])).count();
-            let Some(sealed) = self.seal(batch, socket, to, packet, count > 1) else {
-                datagrams.drain(first..first + count);
+            let others = datagrams[first + 1..].iter();
+            let end = first + 1 + others.take_while(|other| std::ptr::eq(&other.packet()[..], &packet[..])).count();
+            let Some(sealed) = self.seal(batch, socket, to, packet, end > first + 1) else {
+                datagrams.drain(first..end);
                 continue;
             };
-            for (datagram, sealed) in datagrams[first..].iter_mut().zip(std::iter::repeat_n(sealed, count)) {
-                datagram.set_sealed(sealed);
+
+            for other in &mut datagrams[first + 1..end] {
+                other.set_sealed(sealed.clone());
             }
-            first += count;
+            datagrams[first].set_sealed(sealed);
+            first = end;
         }
     }
 
@@ -305,7 +308,8 @@ impl PacketProtector {
     fn seal_reply(&mut self, batch: Batch, to: Address, packet: &[u8], key_at: usize) -> Option<Bytes> {
         let number = u32::from_be_bytes(*packet.get(key_at + 2..)?.first_chunk()?);
         let token = self.issuer.as_mut().map_or(0, |issuer| issuer.issue(batch.now, number, to));
-        self.clients.as_mut()?.seal(batch, number, packet, Options { token, ..Options::default() })
+        let options = Options { token, key_at: Some(key_at), ..Options::default() };
+        self.clients.as_mut()?.seal(batch, number, packet, options)
     }
 
     fn seal_message(&mut self, batch: Batch, socket: usize, to: Address, packet: &[u8], shared: bool) -> Option<Bytes> {
