@@ -88,6 +88,7 @@ impl Outbound for Outgoing {
         &self.packet
     }
 
+    #[inline]
     fn set_sealed(&mut self, sealed: Bytes) {
         self.packet = sealed;
     }

@@ -214,7 +214,7 @@ impl<'a> Worker<'a> {
                 continue;
             }
             self.datapath.receive(socket, RECEIVE_BUDGET, &mut self.received)?;
-            let now = self.shared.options.clock.now();
+            let now = self.received.read_at().unwrap_or_else(|| self.shared.options.clock.now());
             for received in self.received.iter() {
                 client.core.handle_waiting_datagram(
                     now,

@@ -170,6 +170,7 @@ impl ReceiveBatch {
     }
 
     /// Returns the free memory, which has at least `bytes` bytes.
+    #[inline]
     pub(crate) fn spare(&mut self, bytes: usize) -> &mut [u8] {
         let wanted = self.used + bytes;
         if self.arena.len() < wanted {
@@ -239,6 +240,7 @@ impl TransmitBatch {
     }
 
     /// Appends one datagram.
+    #[inline]
     pub fn push(&mut self, socket: SocketId, to: Address, packet: Bytes) {
         self.datagrams.push(Outgoing { socket, to, packet });
     }

@@ -247,8 +247,10 @@ impl Datapath for Linux {
 /// Returns `None` if the result is long before the socket was last `emptied`. Then the wall clock
 /// has jumped, or the process sees a different wall clock than the kernel.
 fn monotonic(arrived: u64, (now, time_of_day): (Instant, u64), emptied: Instant) -> Option<Instant> {
-    let waited = Duration::from_micros(time_of_day.saturating_sub(arrived));
-    (waited <= now.since(emptied) + STAMP_SLACK).then(|| now - waited)
+    // This runs for every datagram, and conversions to `Duration` would triple its cost.
+    let waited = time_of_day.saturating_sub(arrived).saturating_mul(1000);
+    let wait_max = (now + STAMP_SLACK).as_nanos().saturating_sub(emptied.min(now).as_nanos());
+    (waited <= wait_max).then_some(Instant::from_nanos(now.as_nanos().saturating_sub(waited)))
 }
 
 /// Time by which a datagram's arrival timestamp may precede the last read that emptied its socket.

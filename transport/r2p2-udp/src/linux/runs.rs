@@ -46,10 +46,6 @@ impl<'a> Run<'a> {
         self.mask.count_ones() as usize
     }
 
-    pub(super) fn bytes(self) -> usize {
-        self.datagrams().map(|datagram| datagram.packet.len()).sum()
-    }
-
     /// Returns the first datagram, which determines the receiver and the length.
     pub(super) fn first(self) -> &'a Outgoing {
         &self.window[self.mask.trailing_zeros() as usize]
@@ -78,32 +74,38 @@ pub(super) struct Runs<'a> {
 }
 
 impl<'a> Runs<'a> {
-    /// Groups the datagrams of `window` that `mask` selects into runs: datagrams to one receiver
-    /// that the kernel takes as one buffer. Datagrams in `alone`, and those longer than
-    /// `segment_max`, get a run of their own.
+    /// Creates an empty list of runs for `window`, which [`group`](Self::group) fills in place.
+    #[inline]
+    pub(super) const fn new(window: &'a [Outgoing]) -> Self {
+        Self { window, runs: [0; WINDOW], len: 0 }
+    }
+
+    /// Replaces the runs by those of the datagrams that `mask` selects. Datagrams in `alone`, and
+    /// those longer than `segment_max`, get a run of their own.
     ///
     /// # Panics
-    /// If `window` has more than [`WINDOW`] datagrams.
+    /// If the window has more than [`WINDOW`] datagrams.
     #[inline]
-    pub(super) fn new(window: &'a [Outgoing], mask: Mask, alone: Mask, segment_max: usize) -> Self {
-        let mut runs = Self { window, runs: [0; WINDOW], len: 0 };
+    pub(super) fn group(&mut self, mask: Mask, alone: Mask, segment_max: usize) {
+        self.len = 0;
         // Latest run for each hash of a receiver. If two receivers have the same hash, they replace
         // each other's entry, which only leads to more runs.
         let mut latest = [u8::MAX; BUCKETS];
-        for (index, datagram) in window.iter().enumerate().filter(|(index, _)| mask >> index & 1 == 1) {
+        for (index, datagram) in self.window.iter().enumerate().filter(|(index, _)| mask >> index & 1 == 1) {
             let latest = &mut latest[bucket(datagram.to)];
-            let joins = runs.get(usize::from(*latest)).is_some_and(|run| {
+            let joins = self.get(usize::from(*latest)).is_some_and(|run| {
                 (run.mask | 1 << index) & alone == 0
                     && run.first().packet.len() <= segment_max
                     && run.may_go_on(datagram)
             });
-            if !joins {
-                *latest = runs.len as u8;
-                runs.len += 1;
+            if joins {
+                self.runs[usize::from(*latest)] |= 1 << index;
+            } else {
+                *latest = self.len as u8;
+                self.runs[self.len] = 1 << index;
+                self.len += 1;
             }
-            runs.runs[usize::from(*latest)] |= 1 << index;
         }
-        runs
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = Run<'a>> {
@@ -143,11 +145,19 @@ mod tests {
     use super::*;
     use crate::datapath::SocketId;
 
+    fn grouped(window: &[Outgoing], mask: Mask, alone: Mask, segment_max: usize) -> Runs<'_> {
+        let mut runs = Runs::new(window);
+        // Nothing of an earlier grouping may remain.
+        runs.group(all_of(window.len()), 0, DATAGRAM_MAX);
+        runs.group(mask, alone, segment_max);
+        runs
+    }
+
     #[test]
     fn a_run_has_equal_lengths_and_a_shorter_last_datagram() {
         let runs = |lens: &[usize]| -> Vec<usize> {
             let window: Vec<_> = lens.iter().map(|&len| datagram(1, len)).collect();
-            Runs::new(&window, all(&window), 0, DATAGRAM_MAX).iter().map(Run::len).collect()
+            grouped(&window, all(&window), 0, DATAGRAM_MAX).iter().map(Run::len).collect()
         };
         assert_eq!(runs(&[]), []);
         assert_eq!(runs(&[0]), [1]);
@@ -163,15 +173,15 @@ mod tests {
     #[test]
     fn alternating_receivers_get_one_run_each() {
         let window: Vec<_> = (0..12).map(|i| datagram(i % 3, 10)).collect();
-        let runs = Runs::new(&window, all(&window), 0, 10);
+        let runs = grouped(&window, all(&window), 0, 10);
         assert!(runs.iter().map(|run| (run.first().to.port(), run.len())).eq([(1, 4), (2, 4), (3, 4)]));
-        assert_eq!(Runs::new(&window, all(&window), 0, 9).iter().count(), 12, "the datagrams exceed segment_max");
-        let runs = Runs::new(&window, all(&window), 0b1000, 10);
+        assert_eq!(grouped(&window, all(&window), 0, 9).iter().count(), 12, "the datagrams exceed segment_max");
+        let runs = grouped(&window, all(&window), 0b1000, 10);
         assert!(
             runs.iter().map(Run::len).eq([1, 4, 4, 1, 2]),
             "the second datagram to the first receiver must be alone"
         );
-        let runs = Runs::new(&window, 0b111_000, 0, 10);
+        let runs = grouped(&window, 0b111_000, 0, 10);
         assert!(runs.iter().map(|run| run.mask).eq([0b1000, 0b1_0000, 0b10_0000]));
     }
 
@@ -184,7 +194,7 @@ mod tests {
         ) {
             let window: Vec<_> = window.into_iter().map(|(to, len)| datagram(to, len)).collect();
             let mask = mask & all(&window);
-            let runs = Runs::new(&window, mask, alone, DATAGRAM_MAX);
+            let runs = grouped(&window, mask, alone, DATAGRAM_MAX);
             prop_assert_eq!(runs.iter().map(|run| run.mask).fold(0, |all, run| all ^ run), mask);
             prop_assert_eq!(runs.iter().map(Run::len).sum::<usize>(), mask.count_ones() as usize);
             let sent: Vec<_> = runs.iter().flat_map(Run::datagrams).collect();
@@ -202,7 +212,7 @@ mod tests {
                 prop_assert!(full.iter().all(|len| *len == lens[0]));
                 prop_assert!((1..=lens[0]).contains(last));
                 prop_assert!(run.datagrams().all(|one| one.to == run.first().to));
-                prop_assert!(run.bytes() <= DATAGRAM_MAX);
+                prop_assert!(run.datagrams().map(|datagram| datagram.packet.len()).sum::<usize>() <= DATAGRAM_MAX);
                 prop_assert_eq!(run.mask & alone, 0);
             }
         }

@@ -103,16 +103,19 @@ fn transmit_window(socket: SocketId, window: &[Outgoing], backend: &mut impl Bac
     // New `segment_max` that applies if the datagrams of the refused run can be sent one by one.
     let mut suspicion = None;
     let mut retried = 0;
+    let mut runs = Runs::new(window);
     while left != 0 {
-        let runs = Runs::new(window, left, alone, backend.segment_max(socket));
+        runs.group(left, alone, backend.segment_max(socket));
         match backend.send(socket, &runs) {
             Ok(sent) => {
                 assert!(sent > 0, "sendmmsg sends at least one message or fails");
                 let (mut datagrams, mut bytes) = (0, 0);
                 for run in runs.iter().take(sent) {
                     left &= !run.mask;
-                    datagrams += run.len();
-                    bytes += run.bytes();
+                    for datagram in run.datagrams() {
+                        datagrams += 1;
+                        bytes += datagram.packet.len();
+                    }
                 }
                 backend.count(socket, Sent::Transmitted { datagrams, bytes, buffers: sent });
                 if let Some(segment_max) = suspicion.take() {

@@ -2,16 +2,16 @@
 
 use std::io;
 use std::mem::{MaybeUninit, offset_of};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr};
 use std::num::NonZeroUsize;
 use std::os::fd::{AsRawFd, BorrowedFd};
 
 use hovercraft_platform::network::SourceControl;
 use libc::{c_int, cmsghdr, iovec, mmsghdr, sockaddr_in, sockaddr_in6, socklen_t};
 use r2p2::Address;
-use socket2::SockRef;
 
 use super::result::{check, is_refusal};
+use crate::datapath::Outgoing;
 use crate::linux::runs::{Runs, WINDOW};
 
 /// Limit on the buffers received by one system call. A higher limit would save little, because the
@@ -90,18 +90,30 @@ pub(crate) fn receive(fd: BorrowedFd<'_>, buffer: &mut [u8], count: usize, heads
 pub(crate) fn send(fd: BorrowedFd<'_>, runs: &Runs<'_>, source: Option<IpAddr>) -> io::Result<usize> {
     let mut all = runs.iter();
     match (all.next(), all.next(), source) {
-        (Some(run), None, None) if run.len() == 1 => {
+        (Some(run), None, None) if run.mask.is_power_of_two() => {
             // `sendto` spares the kernel the copies of a header and a vector.
-            let datagram = run.first();
-            SockRef::from(&fd).send_to_with_flags(
-                &datagram.packet,
-                &SocketAddr::from(datagram.to).into(),
-                libc::MSG_DONTWAIT,
-            )?;
+            send_one(fd, run.first())?;
             Ok(1)
         }
         _ => send_many(fd, runs, source),
     }
+}
+
+fn send_one(fd: BorrowedFd<'_>, Outgoing { to, packet, .. }: &Outgoing) -> io::Result<()> {
+    let name = address_to_kernel(*to);
+    // SAFETY: `packet` and `name` outlive the call, and have the stated lengths. The kernel only
+    // reads them.
+    let sent = unsafe {
+        libc::sendto(
+            fd.as_raw_fd(),
+            packet.as_ptr().cast(),
+            packet.len(),
+            libc::MSG_DONTWAIT,
+            std::ptr::from_ref(&name).cast(),
+            size_of::<sockaddr_in6>() as socklen_t,
+        )
+    };
+    if sent < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
 /// Sends `runs` (groups of datagrams that each form one kernel message) with one `sendmmsg` call,
