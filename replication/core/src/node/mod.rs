@@ -356,9 +356,10 @@ impl Node {
             parts.peers.report_misdirected(misdirected);
         }
 
-        let is_for_log = is_new || Intake::is_part_for_log(packet);
         let is_for_all = via == Via::Group || parts.config.unicast;
-        parts.out.counters_mut().client_packets_for_all += u64::from(is_for_log && is_for_all);
+        if is_for_all && (is_new || Intake::is_part_for_log(packet)) {
+            parts.out.counters_mut().client_packets_for_all += 1;
+        }
     }
 
     /// Whether the I/O loop may postpone reading client requests from their socket until some other

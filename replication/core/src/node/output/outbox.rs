@@ -160,7 +160,7 @@ impl Outbox {
 
     /// Queues `work` for the applier, which executes committed entries. The work is dropped while
     /// the node suspends execution, for example because its state has diverged.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn apply(&mut self, work: Work) {
         if !(guard!("work-for-diverged-state", self.withholds_work)
             || guard!("reply-from-unverified-replay", self.withholds_replies && work.is_optional()))

@@ -677,11 +677,16 @@ impl Timekeeper {
 
     /// Corrects the time of day that the service sees, if it differs from this node's wall clock.
     /// This is for the mode `unreplicated`, in which no other node has to agree.
+    #[inline]
     pub(crate) fn set_time_alone(&mut self, now: Instant, execution: &mut Execution, out: &mut Outbox) {
         let own = Reading::new(self.own.stated(now), now);
-        if own.confirms(self.agreed()) {
-            return;
+        if !own.confirms(self.agreed()) {
+            self.correct_time_alone(now, own, execution, out);
         }
+    }
+
+    #[cold]
+    fn correct_time_alone(&mut self, now: Instant, own: Reading, execution: &mut Execution, out: &mut Outbox) {
         let Some(readings) = Readings::new([own].into_iter(), now) else { return };
         self.obey(now, readings.judge(self.agreed(), now < self.confirmed_until));
         if self.correction.is_some() {

@@ -439,6 +439,7 @@ impl Execution {
 
     /// Hands `entry` and its `body` to the applier, which executes them on the service. This is for
     /// the mode `unreplicated`, in which entries are executed without being stored in a log.
+    #[inline(always)]
     pub(crate) fn dispatch_alone(
         &mut self,
         now: Instant,
@@ -463,7 +464,7 @@ impl Execution {
 
     /// Passes a committed entry to the applier, which executes it, and counts its operations as
     /// pending work.
-    #[inline]
+    #[inline(always)]
     fn hand_over(&mut self, committed: Committed, out: &mut Outbox) {
         // An entry that is executed again after a panic is never reported as applied again.
         if committed.count() > 1 && committed.index > self.applied {

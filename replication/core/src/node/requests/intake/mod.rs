@@ -362,6 +362,7 @@ impl Intake {
     /// Creates the log entry for a client request. `replier` is the node that is to answer the
     /// client, and `time` is the entry's timestamp. `body` is examined to classify the request, for
     /// example as read-only, but is not stored in the entry.
+    #[inline(always)]
     pub(crate) fn entry_for(&self, head: &RequestHead, body: &[u8], replier: NodeId, time: Instant) -> Entry {
         let kind = if head.opens_session() { EntryKind::SessionOpen } else { EntryKind::Request };
         let (reads, panicked) = self.classify(head, body);

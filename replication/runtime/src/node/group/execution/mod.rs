@@ -255,6 +255,7 @@ pub(super) struct Backlog {
 }
 
 impl Backlog {
+    #[inline]
     pub(super) fn push(&mut self, job: Job) {
         if job.0.is_optional() && self.work.len() >= QUEUE_FOR_REPLIES_MAX {
             self.replies_dropped += 1;
