@@ -172,12 +172,6 @@ impl Store {
         let images = write_rest(&mut rest).map_err(|error| StorageError::State(error.to_string()))?;
         let pieces = rest.finish();
 
-        // The frozen changes take the place of the cache, so memory holds two generations at most.
-        for image in &images {
-            let cache = image.origin.write().take_cache();
-            drop(cache);
-        }
-
         let file = live.map_or_else(|| self.create_file(), Ok)?;
         let mut state = self.state();
         state.live = Some(Arc::clone(&file));

@@ -2,8 +2,7 @@
 //!
 //! A copy of the table shares its layers, and a shared layer never changes. So the next write
 //! begins a new one. When the copy is gone, each write merges a few changes downwards. A checkpoint
-//! takes a copy too, and afterwards replaces the shared layers by the file. If their rows were
-//! written repeatedly, they stay until the next checkpoint as a cache of that file.
+//! takes a copy too, and afterwards replaces the shared layers by the file.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -86,11 +85,6 @@ pub(crate) struct Layers {
     /// The layers of changes in memory, the newest last.
     layers: Vec<Arc<Layer>>,
     base: Option<Base>,
-    /// The layers that the last checkpoint has saved, or none. They agree with `base`, and only
-    /// spare lookups from reading it.
-    cache: Vec<Arc<Layer>>,
-    /// Number of writes since the last checkpoint to a key that had been changed already.
-    overwrites: usize,
     totals: Totals,
     /// Shared with the copies of this table until one of them changes it. `None` until a scan has
     /// found a gap.
@@ -120,17 +114,16 @@ impl Layers {
     }
 
     pub(super) fn get(&self, key: &[u8]) -> Option<SmallBytes> {
-        match find(&self.layers, &self.cache, &Key::new(key)) {
+        match find(&self.layers, &Key::new(key)) {
             Some(change) => change.map(|value| value.bytes.clone()),
             None => self.base.as_ref()?.get(key).map(SmallBytes::Long),
         }
     }
 
-    pub(super) fn prefetch(&self, key: &[u8]) {
-        if let Some(base) = &self.base
-            && find(&self.layers, &self.cache, &Key::new(key)).is_none()
-        {
-            base.prefetch(key);
+    pub(super) fn prefetch(&self, bytes: &[u8]) {
+        let key = Key::new(bytes);
+        if let Some(base) = self.base.as_ref().filter(|_| self.layers.iter().all(|layer| !layer.contains_key(&key))) {
+            base.prefetch(bytes);
         }
     }
 
@@ -159,21 +152,21 @@ impl Layers {
         };
         match unshared(layer).entry(key) {
             Entry::Occupied(mut entry) => {
-                self.overwrites = self.overwrites.saturating_add(1);
                 replace(entry.get().as_ref());
                 scope::count_growth(len.saturating_sub(entry.get().as_ref().map_or(0, |old| old.bytes.len())));
-                let covers_row = || has_row(lower, &self.cache, self.base.as_ref(), bytes);
                 match (entry.get_mut(), value) {
                     (Some(old), Some(value)) => {
                         old.bytes.overwrite(value);
                         old.hash = hash;
                     }
-                    (_, None) if !guard!("deletion-uncovers-older-row", covers_row()) => _ = entry.remove(),
+                    (_, None) if !guard!("deletion-uncovers-older-row", has_row(lower, self.base.as_ref(), bytes)) => {
+                        _ = entry.remove()
+                    }
                     (change, _) => *change = new(),
                 }
             }
             Entry::Vacant(entry) => {
-                let in_layer = find(lower, &self.cache, entry.key());
+                let in_layer = find(lower, entry.key());
                 let stored = self.base.as_ref().filter(|_| in_layer.is_none()).and_then(|base| base.get(bytes));
                 let stored = stored.map(|old| Value { hash: pair_hash(bytes, &old), bytes: SmallBytes::Long(old) });
                 let below = in_layer.unwrap_or(stored.as_ref());
@@ -377,37 +370,23 @@ impl Layers {
     /// Drops the in-memory layers of changes that this table shares with `saved`, a copy of it that
     /// has been written to disk. The file `base` now has the contents of `saved`, and replaces
     /// those layers.
-    ///
-    /// A write needs the old value of its key, so it would now read the file. If the saved rows
-    /// were written twice on average, they are likely to be written again, and become the cache.
-    /// Otherwise the cache would only add a search to each read of the file.
     pub(crate) fn settle(&mut self, saved: &Self, base: Base) {
         let is_saved = |layer: &Arc<Layer>| saved.layers.iter().any(|shared| Arc::ptr_eq(shared, layer));
         self.layers.retain(|layer| !is_saved(layer) && !mutated!(LaterChangesDropped));
         self.base = Some(base);
-
-        let saved_rows: usize = saved.layers.iter().map(|layer| layer.len()).sum();
-        let is_hot = std::mem::take(&mut self.overwrites) >= saved_rows;
-        self.cache = if is_hot { saved.layers.clone() } else { Vec::new() };
-    }
-
-    /// Removes the cache, and returns it so that the caller can free it without the table's lock.
-    pub(crate) fn take_cache(&mut self) -> impl Sized + use<> {
-        std::mem::take(&mut self.cache)
     }
 }
 
-/// Looks up `key` in `layers` and then in `cache`, each from the newest to the oldest. Returns
-/// `Some(None)` for a deletion, and `None` if no layer has changed the key.
-fn find<'a>(layers: &'a [Arc<Layer>], cache: &'a [Arc<Layer>], key: &Key) -> Option<Option<&'a Value>> {
-    let newest = |layers: &'a [Arc<Layer>]| layers.iter().rev().find_map(|layer| layer.get(key));
-    newest(layers).or_else(|| newest(cache)).map(Option::as_ref)
+/// Looks up `key` in `layers`, a table's in-memory sets of changes, from the newest to the oldest.
+/// Returns `Some(None)` for a deletion, and `None` if no layer has changed the key.
+fn find<'a>(layers: &'a [Arc<Layer>], key: &Key) -> Option<Option<&'a Value>> {
+    layers.iter().rev().find_map(|layer| layer.get(key)).map(Option::as_ref)
 }
 
 /// Whether these layers or the file have a row for `key`, so that deleting it needs a tombstone.
 #[inline(never)]
-fn has_row(layers: &[Arc<Layer>], cache: &[Arc<Layer>], base: Option<&Base>, key: &[u8]) -> bool {
-    match find(layers, cache, &Key::new(key)) {
+fn has_row(layers: &[Arc<Layer>], base: Option<&Base>, key: &[u8]) -> bool {
+    match find(layers, &Key::new(key)) {
         Some(change) => change.is_some(),
         None => base.is_some_and(|base| base.get(key).is_some()),
     }

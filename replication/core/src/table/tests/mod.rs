@@ -4,7 +4,6 @@ use std::ops::Bound;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
-mod cache;
 mod keys;
 mod rows;
 mod scans;
@@ -30,8 +29,6 @@ type Failed = Result<(), StorageError>;
 thread_local! {
     /// Number of entries that the scans of this thread have read from a file.
     static VISITED: Cell<u64> = const { Cell::new(0) };
-    /// Number of keys that this thread has looked up in a file.
-    static LOOKUPS: Cell<u64> = const { Cell::new(0) };
 }
 
 /// Files in memory.
@@ -109,7 +106,6 @@ impl Fallible {
 
 impl Version for Fallible {
     fn get(&self, table: TableId, key: &[u8]) -> Result<Option<Bytes>, StorageError> {
-        LOOKUPS.set(LOOKUPS.get() + 1);
         self.contents()?.get(table, key)
     }
 
@@ -209,8 +205,6 @@ enum Step {
     Put(Vec<u8>, Vec<u8>),
     /// Enough changes that a copy shares their layer.
     PutMany(u8),
-    /// Enough writes to one key that the next checkpoint keeps its rows as a cache.
-    PutOften(Vec<u8>),
     Delete(Vec<u8>),
     /// Each flag says from which end the next pair is taken.
     Range(Bound<Vec<u8>>, Bound<Vec<u8>>, Vec<bool>),
@@ -232,7 +226,6 @@ fn any_step() -> impl Strategy<Value = Step> {
     prop_oneof![
         8 => (key(), end()).prop_map(|(key, value)| Step::Put(key, value)),
         1 => any::<u8>().prop_map(Step::PutMany),
-        2 => key().prop_map(Step::PutOften),
         6 => key().prop_map(Step::Delete),
         4 => (bound(), bound(), prop::collection::vec(any::<bool>(), 0..40)).prop_map(|(a, b, ends)| Step::Range(a, b, ends)),
         2 => prop::sample::select(vec![Step::Copy, Step::DropCopy]),
@@ -261,10 +254,6 @@ proptest! {
                     table.put(&[1, key], &[value]);
                     map.insert(vec![1, key], vec![value]);
                 }),
-                Step::PutOften(key) => {
-                    (0..=u8::MAX).for_each(|value| table.set(&key, &[value]));
-                    map.insert(key, vec![u8::MAX]);
-                }
                 Step::Delete(key) => {
                     prop_assert_eq!(table.get(&key).map(Vec::from), map.get(&key).cloned());
                     prop_assert_eq!(table.delete(&key).map(Vec::from), map.remove(&key));
