@@ -211,8 +211,8 @@ pub(crate) fn seal(
     if !(HEADER_LEN..=last).contains(&kept) {
         return None;
     }
-    let key_at = if pad { last } else { kept };
-    let header_len = key_at + PREFIX_LEN + SEALED_KEY_LEN;
+    let seal_at = if pad { last } else { kept };
+    let header_len = seal_at + PREFIX_LEN + SEALED_KEY_LEN;
     let len = header_len + body.len() + SEAL_TAG_LEN;
     let gate_tag = seal.gate_tag(gate, len);
     seal.0[GATE..].copy_from_slice(&gate_tag);
@@ -220,7 +220,7 @@ pub(crate) fn seal(
     to.clear();
     to.extend_from_slice(&header[..kept]);
     if pad {
-        to.resize(key_at, 0);
+        to.resize(seal_at, 0);
     }
     to.extend_from_slice(&[KEY, SEALED_KEY_LEN as u8]);
     to.extend_from_slice(&seal.0);
@@ -229,7 +229,7 @@ pub(crate) fn seal(
 
     let (new_header, new_body) = to.split_at_mut(header_len);
     let room = &mut [0; HEADER_LEN_MAX];
-    let associated = seal.associated(header, &new_header[HEADER_LEN..key_at], room);
+    let associated = seal.associated(header, &new_header[HEADER_LEN..seal_at], room);
     let tag = traffic.0.seal_in_place_separate_tag(seal.nonce(), associated, new_body).ok()?;
     to.extend_from_slice(tag.as_ref());
     Some(())

@@ -129,7 +129,10 @@ impl Search {
             self.pause = PAUSE_MIN;
             return next_cancel.into_iter().chain(silent_at).min();
         }
-        next_cancel.or_else(|| Some(self.ask_if_due(now, newer, is_silent, core, directory)))
+        if next_cancel.is_some() {
+            return next_cancel;
+        }
+        Some(self.ask_if_due(now, newer, is_silent, core, directory))
     }
 
     /// Cancels the queries that have timed out. Returns the next time to do so, unless no query is

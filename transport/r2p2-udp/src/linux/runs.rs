@@ -33,6 +33,11 @@ pub(super) struct Run<'a> {
 }
 
 impl<'a> Run<'a> {
+    /// Whether the run has exactly one datagram.
+    pub(super) fn is_single(&self) -> bool {
+        self.mask.is_power_of_two()
+    }
+
     pub(super) fn datagrams(self) -> impl Iterator<Item = &'a Outgoing> {
         let mut mask = self.mask;
         std::iter::from_fn(move || {

@@ -778,6 +778,7 @@ impl Client {
         };
         let Sessions { table, updates } = &self.sessions;
         consider(self.held.next_timer().map(|(at, _)| at), "give up held operation");
+        // Only a shortcut: neither timer exists without an expiry.
         if self.cx.config.session_expiry.is_some() {
             consider(updates.contact_lost_at(table), "report lost contact");
             consider(updates.keep_alive_at(table), "keep the session alive");

@@ -23,13 +23,6 @@ use crate::node::requests::reads;
 
 /// Queues the reads of a request, with a congestion signal from this node's backlog.
 pub(super) fn admit(parts: &mut Parts, request: &mut ClientRequest) {
-    // A rolled-back store may have forgotten a vote, so its term proves nothing. The client will
-    // retransmit the read to all nodes.
-    if guard!("read-at-stale-store", parts.peers.stale_store().is_some()) {
-        parts.out.counters_mut().direct_reads_ignored_stale_store += 1;
-        return;
-    }
-
     let has_passed = parts.leader.as_ref().is_some_and(|leader| leader.pending() > 0);
     let backlog = parts.execution.backlog_mut();
     let mark = backlog.mark(parts.now, &request.head, request.arrival.queued, has_passed);
@@ -40,15 +33,9 @@ pub(super) fn admit(parts: &mut Parts, request: &mut ClientRequest) {
 /// Lets a follower confirm the latest round, and ask for a read index.
 #[inline]
 pub(super) fn follow(parts: &mut Parts) {
-    if !parts.reads.has_work_for_leader() {
-        return;
+    if parts.reads.has_work_for_leader() {
+        parts.reads.send_to_leader(parts.peers.stale_store(), context!(parts));
     }
-    if guard!("confirmation-by-stale-store", parts.peers.stale_store().is_some()) {
-        parts.reads.restart_queries();
-        parts.reads.discard_waiting();
-        return;
-    }
-    parts.reads.send_to_leader(context!(parts));
 }
 
 /// Lets the leader ask itself for a read index, if it has new reads.

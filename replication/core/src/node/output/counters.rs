@@ -20,8 +20,6 @@ r2p2::counters! {
     direct_reads_received,
     /// Direct reads dropped because too many were waiting.
     direct_reads_dropped_full,
-    /// Direct reads ignored because this node's data directory has been rolled back.
-    direct_reads_ignored_stale_store,
     /// Direct reads that had to wait for a new entry, because the service asked for the time, or a timer
     /// or session expiry was due.
     direct_reads_postponed,

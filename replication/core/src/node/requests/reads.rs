@@ -20,7 +20,7 @@ use r2p2::{Instant, Shares};
 
 use super::intake::ClientRequest;
 use crate::applier::{DirectRead, Work};
-use crate::config::NodeConfig;
+use crate::config::{NodeConfig, StaleStore};
 use crate::consensus::Consensus;
 use crate::id::LogIndex;
 use crate::message::{Message, ReadAck, ReadIndex, ReadQuery};
@@ -263,8 +263,14 @@ impl Reads {
     }
 
     /// Sends this follower's confirmation and query, if either is due.
-    pub(crate) fn send_to_leader(&mut self, cx: &mut Context<'_>) {
+    pub(crate) fn send_to_leader(&mut self, stale_store: Option<StaleStore>, cx: &mut Context<'_>) {
         let round = self.unconfirmed_round.take();
+        // A rolled-back store may have forgotten a vote, so its term proves nothing.
+        if guard!("confirmation-by-stale-store", stale_store.is_some()) {
+            self.discard_waiting();
+            return;
+        }
+
         let is_query_due = self.next_query(cx.now, cx.raft).is_some_and(|at| at <= cx.now);
         if round.is_none() && !is_query_due {
             return;
@@ -344,7 +350,7 @@ mod tests {
 
         /// Returns the query that the follower sends at `now`.
         fn ask(&mut self, now: Instant) -> Option<ReadQuery> {
-            self.reads.send_to_leader(context!(self.parts, now));
+            self.reads.send_to_leader(None, context!(self.parts, now));
             self.parts.sent().pop().and_then(|(_, message)| match message {
                 Message::ReadAck(ack) => ack.query,
                 other => panic!("unexpected {other:?}"),
@@ -465,6 +471,16 @@ mod tests {
         assert_eq!(f.dispatch(1), []);
         f.parts.out.withhold_work(false);
         assert_eq!(f.dispatch(1).len(), 1);
+    }
+
+    #[test]
+    fn a_stale_store_neither_confirms_nor_asks() {
+        let mut f = Fixture::new();
+        f.admit(START);
+        f.reads.handle_round(1);
+
+        f.reads.send_to_leader(Some(StaleStore::Superseded { by: member(1).node() }), context!(f.parts, START));
+        assert!(f.parts.sent().is_empty() && !f.reads.has_work_for_leader());
     }
 
     #[test]

@@ -90,7 +90,7 @@ pub(crate) fn receive(fd: BorrowedFd<'_>, buffer: &mut [u8], count: usize, heads
 pub(crate) fn send(fd: BorrowedFd<'_>, runs: &Runs<'_>, source: Option<IpAddr>) -> io::Result<usize> {
     let mut all = runs.iter();
     match (all.next(), all.next(), source) {
-        (Some(run), None, None) if run.mask.is_power_of_two() => {
+        (Some(run), None, None) if run.is_single() => {
             // `sendto` spares the kernel the copies of a header and a vector.
             send_one(fd, run.first())?;
             Ok(1)

@@ -504,6 +504,7 @@ impl Request {
 
         match head.single_packet_in(chunk, body, config.packet_max) {
             Some(packet) => emit(packet),
+            // A bundle always fits, so this is a single operation.
             None => self.write_large(now, part, head, config.packet_max, emit),
         }
     }

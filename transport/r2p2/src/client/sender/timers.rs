@@ -37,7 +37,8 @@ impl Timers {
 
     /// Returns the timer of the request that occupies the slot of `id`.
     pub(super) fn get(&self, id: RequestId) -> Option<Timer> {
-        Some(self.heap[(*self.positions.get(id.slot())?)? as usize])
+        let position = self.positions.get(id.slot()).copied().flatten()?;
+        Some(self.heap[position as usize])
     }
 
     /// Sets the timer of the request `id`, and replaces any earlier one.

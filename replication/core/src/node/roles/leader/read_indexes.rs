@@ -77,7 +77,8 @@ impl ReadIndexes {
         let index = last + u64::from(query.needs_entry);
         self.highest = self.highest.max(index);
 
-        let round = self.round + u64::from(!mutated!(RoundBeforeRead));
+        let round =
+            if mutated!(RoundBeforeRead) && self.round_deadline.is_some() { self.round } else { self.round + 1 };
         let reply = ReadIndex { node: from.node(), process, query: query.number, index, time };
         let mut of_next_round = self.waiting.iter_mut().rev().take_while(|waiting| waiting.round == round);
         if let Some(earlier) = of_next_round.find(|waiting| waiting.from == from && waiting.reply.process == process) {
