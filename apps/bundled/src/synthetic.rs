@@ -1,8 +1,8 @@
 //! A synthetic service for benchmarks: each request defines its own computing time and reply size,
 //! and whether it writes.
 
-use std::hint::black_box;
-use std::time::Duration;
+use std::ops::Sub;
+use std::time::{Duration, Instant};
 
 use hovercraft::service::{BoxError, Bytes, Bytewise, Needs, Parallel, ParallelMachine, Reply, StateMachine};
 use hovercraft::{Class, ClientId, Context, QueryContext, SessionEnd};
@@ -16,9 +16,8 @@ pub struct Request {
     /// Number of the partition of the service's state that the request accesses, below 64. Requests
     /// for different partitions can run in parallel.
     pub partition: u8,
-    /// CPU time that executing the request must consume, in iterations of the busy loop [`spin`].
-    /// The load generator measures how many iterations run in one microsecond.
-    pub spin: u32,
+    /// CPU time that executing the request consumes, in nanoseconds, up to [`CPU_NS_MAX`].
+    pub cpu_ns: u32,
     /// Size of the reply in bytes.
     pub reply_len: u32,
 }
@@ -31,7 +30,7 @@ impl Request {
     pub fn encode(&self, len: usize) -> Bytes {
         let mut bytes = Vec::with_capacity(len.max(REQUEST_LEN));
         bytes.push(self.partition << 1 | u8::from(self.write));
-        bytes.extend_from_slice(&self.spin.to_be_bytes());
+        bytes.extend_from_slice(&self.cpu_ns.to_be_bytes());
         bytes.extend_from_slice(&self.reply_len.to_be_bytes());
         bytes.resize(len.max(REQUEST_LEN), 0);
         bytes.into()
@@ -40,18 +39,35 @@ impl Request {
     /// Decodes a request. `None` if it is too short.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let &[first, a, b, c, d, e, f, g, h] = bytes.first_chunk::<REQUEST_LEN>()?;
-        let spin = u32::from_be_bytes([a, b, c, d]).min(SPIN_MAX);
-        Some(Self { write: first & 1 == 1, partition: first >> 1, spin, reply_len: u32::from_be_bytes([e, f, g, h]) })
+        let cpu_ns = u32::from_be_bytes([a, b, c, d]).min(CPU_NS_MAX);
+        Some(Self { write: first & 1 == 1, partition: first >> 1, cpu_ns, reply_len: u32::from_be_bytes([e, f, g, h]) })
     }
 }
 
-/// Maximum computing time of a request in steps of [`spin`], about 0.1 s. It limits how long one
-/// datagram can block a group.
-pub const SPIN_MAX: u32 = 100_000_000;
+/// Maximum CPU time of a request in nanoseconds. It limits how long one datagram can block a group.
+pub const CPU_NS_MAX: u32 = 100_000_000;
 
-/// Computes for `units` steps of about a nanosecond each, which the compiler cannot remove.
-pub fn spin(units: u32) -> u64 {
-    (0..units).fold(0x9e37_79b9, |state: u64, _| black_box(state.rotate_left(5) ^ 0x2545_f491))
+/// The longest interval between two readings of the clock that counts as CPU time. A reading takes
+/// tens of nanoseconds, so a longer interval means that the thread was preempted or throttled.
+const INTERVAL_MAX: Duration = Duration::from_micros(2);
+
+/// Keeps the CPU busy until the calling thread has run for `cpu_time`.
+///
+/// A fixed number of loop iterations would need a calibration, and its duration would vary with the
+/// CPU's speed from run to run. The thread's CPU clock is no alternative, because reading it is a
+/// system call that takes as long as a short request.
+fn spin<T: Copy + Sub<Output = Duration>>(cpu_time: Duration, mut now: impl FnMut() -> T) {
+    if cpu_time.is_zero() {
+        return;
+    }
+
+    let mut remaining = cpu_time;
+    let mut previous = now();
+    while !remaining.is_zero() {
+        let current = now();
+        remaining = remaining.saturating_sub(INTERVAL_MAX.min(current - previous));
+        previous = current;
+    }
 }
 
 /// The synthetic service.
@@ -69,7 +85,8 @@ impl Partition {
             reply.write(b"a synthetic request has at least 9 bytes");
             return;
         };
-        black_box(spin(request.spin));
+        #[expect(clippy::disallowed_methods, reason = "the clock affects neither the state nor the reply")]
+        spin(Duration::from_nanos(request.cpu_ns.into()), Instant::now);
         // The node limits the size of replies; below the limit, the request decides.
         let len = (request.reply_len as usize).min(reply.remaining());
         reply.write(&vec![0xa5; len]);
@@ -80,7 +97,7 @@ impl ParallelMachine for Partition {
     const PARTITIONS: usize = 64;
 
     fn cost(request: &[u8]) -> Duration {
-        Duration::from_nanos(Request::decode(request).map_or(0, |request| request.spin.into()))
+        Duration::from_nanos(Request::decode(request).map_or(0, |request| request.cpu_ns.into()))
     }
 
     fn needs(request: &[u8]) -> Needs {
@@ -133,7 +150,7 @@ mod tests {
 
     #[test]
     fn a_request_defines_its_class_and_reply_size() {
-        let request = Request { write: true, partition: 63, spin: 10, reply_len: 100 };
+        let request = Request { write: true, partition: 63, cpu_ns: 10, reply_len: 100 };
         let bytes = request.encode(24);
         assert_eq!(bytes.len(), 24);
         assert_eq!(Request::decode(&bytes), Some(request));
@@ -155,16 +172,50 @@ mod tests {
     fn a_reply_is_truncated_at_the_limit() {
         let mut reply = Reply::new(10);
         Partition::execute(
-            &Request { write: false, partition: 63, spin: 0, reply_len: u32::MAX }.encode(0),
+            &Request { write: false, partition: 63, cpu_ns: 0, reply_len: u32::MAX }.encode(0),
             &mut reply,
         );
         assert_eq!(reply.as_bytes().len(), 10);
         assert!(!reply.overflowed());
     }
 
+    /// Spins on a clock whose nth reading takes `interval(n)`, and returns the clock's final value.
+    fn time_to_spin(cpu_time: Duration, interval: impl Fn(u32) -> Duration) -> Duration {
+        let mut readings = 0;
+        let mut time = Duration::ZERO;
+        spin(cpu_time, || {
+            time += interval(readings);
+            readings += 1;
+            time
+        });
+        time
+    }
+
+    #[test]
+    fn a_request_takes_its_cpu_time_on_fast_and_slow_cpus() {
+        let cpu_time = Duration::from_micros(100);
+        for reading in [20, 100, 1000].map(Duration::from_nanos) {
+            assert_eq!(time_to_spin(cpu_time, |_| reading), reading + cpu_time);
+        }
+    }
+
+    #[test]
+    fn a_pause_of_the_thread_does_not_count_as_cpu_time() {
+        let cpu_time = Duration::from_micros(100);
+        let reading = Duration::from_nanos(20);
+        let pause = Duration::from_millis(9);
+        let elapsed = time_to_spin(cpu_time, |number| if number == 10 { pause } else { reading });
+        assert_eq!(elapsed - pause, reading + cpu_time - INTERVAL_MAX);
+    }
+
+    #[test]
+    fn a_request_without_cpu_time_reads_no_clock() {
+        assert_eq!(time_to_spin(Duration::ZERO, |_| Duration::from_nanos(20)), Duration::ZERO);
+    }
+
     #[test]
     fn the_computing_time_is_bounded() {
-        let bytes = Request { write: false, partition: 63, spin: u32::MAX, reply_len: 0 }.encode(0);
-        assert_eq!(Request::decode(&bytes).unwrap().spin, SPIN_MAX);
+        let bytes = Request { write: false, partition: 63, cpu_ns: u32::MAX, reply_len: 0 }.encode(0);
+        assert_eq!(Request::decode(&bytes).unwrap().cpu_ns, CPU_NS_MAX);
     }
 }
