@@ -70,7 +70,7 @@ impl Subcommands for Standard {
             Self::Curve(args) => curve::run(args),
             Self::Compare(args) => compare::run(args),
             Self::Scale(args) => scale::run(args, &scale::run_one),
-            Self::Failover(args) => failover::run(args, &|_| Ok(Vec::new())),
+            Self::Failover(args) => failover::run(args),
         }
     }
 }

@@ -9,7 +9,7 @@ use crate::chart::Line;
 
 /// A histogram and its summary.
 #[derive(Clone, Debug, Serialize)]
-pub struct Distribution {
+pub(super) struct Distribution {
     #[serde(flatten)]
     summary: Summary,
     /// Upper bound in µs and count of every bucket that is not empty.
@@ -18,7 +18,7 @@ pub struct Distribution {
 
 impl Distribution {
     /// Summarizes these durations.
-    pub fn of(times: impl Iterator<Item = Duration>) -> Self {
+    pub(super) fn of(times: impl Iterator<Item = Duration>) -> Self {
         let mut latencies = Latencies::default();
         times.for_each(|time| latencies.record(time));
         Self { summary: latencies.summary(), buckets: latencies.buckets() }

@@ -19,13 +19,11 @@ use hovercraft_measure::machine::Machine;
 use r2p2_udp::Clock;
 use serde_json::json;
 
-pub use self::distribution::Distribution;
 use self::group::Group;
 pub use self::group::wait;
 use self::increments::Load;
 use self::kind::Kind;
 use self::repetition::Plan;
-pub use self::report::Peer;
 use self::report::Row;
 use super::placement::PlacementArgs;
 use super::progress;
@@ -64,7 +62,7 @@ pub struct Args {
     kinds: Vec<Kind>,
     /// Number of repetitions of each fault, 1 to 100000.
     #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u64).range(1..=100_000))]
-    pub repetitions: u64,
+    repetitions: u64,
     /// Offered load in operations per second, such as 10k.
     #[arg(long, value_name = "RATE", value_parser = super::parse_rate, default_value = "10k")]
     rate: f64,
@@ -75,7 +73,7 @@ pub struct Args {
     group: GroupArgs,
     /// Cores of the nodes and of the load.
     #[command(flatten)]
-    pub placement: PlacementArgs,
+    placement: PlacementArgs,
     /// Also write failover.json and failover.svg to this directory.
     #[arg(long, value_name = "DIRECTORY")]
     out: Option<PathBuf>,
@@ -84,11 +82,8 @@ pub struct Args {
     json: bool,
 }
 
-/// Measures other systems for comparison, after the cluster has stopped.
-pub type MeasurePeers<'a> = dyn Fn(&Events) -> Result<Vec<Peer>, Failure> + 'a;
-
-/// Runs `bench failover`, and reports the results of `peers` beside those of the cluster.
-pub fn run(args: &Args, peers: &MeasurePeers<'_>) -> Result<ExitCode, Failure> {
+/// Runs `bench failover`.
+pub fn run(args: &Args) -> Result<ExitCode, Failure> {
     let mode = args.group.mode;
     if args.group.nodes() < 3 {
         return Err(
@@ -112,7 +107,8 @@ pub fn run(args: &Args, peers: &MeasurePeers<'_>) -> Result<ExitCode, Failure> {
     bar.set_length(args.repetitions * kinds.len() as u64);
 
     let begin = clock.now();
-    let (mut all, mut while_healing, mut interrupted) = (Vec::new(), 0, false);
+    let mut all = Vec::new();
+    let mut while_healing = 0;
     group.heal()?;
     group.elections();
     // The faults alternate, so that a disturbance of the machine affects all of them.
@@ -126,10 +122,7 @@ pub fn run(args: &Args, peers: &MeasurePeers<'_>) -> Result<ExitCode, Failure> {
         match outcome {
             Ok(repetition) => all.push(repetition),
             // The results so far may have taken hours, so an interrupted run still reports them.
-            Err(failure) if failure.what() == group::INTERRUPTED && !all.is_empty() => {
-                interrupted = true;
-                break;
-            }
+            Err(failure) if failure.what() == group::INTERRUPTED && !all.is_empty() => break,
             Err(failure) => return Err(failure),
         }
         bar.inc();
@@ -137,7 +130,6 @@ pub fn run(args: &Args, peers: &MeasurePeers<'_>) -> Result<ExitCode, Failure> {
     bar.clear();
     let hours = clock.now().since(begin).as_secs_f64() / 3600.0;
     group.cluster.stop(&events);
-    let peers = if interrupted { Vec::new() } else { peers(&events)? };
 
     let rows: Vec<Row> = kinds.iter().map(|kind| Row::new(*kind, &all)).collect();
     let false_alarms = while_healing + rows.iter().map(|row| row.false_alarms).sum::<u64>();
@@ -155,19 +147,18 @@ pub fn run(args: &Args, peers: &MeasurePeers<'_>) -> Result<ExitCode, Failure> {
             "false_alarms": false_alarms,
             "false_alarms_while_healing": while_healing,
             "repetitions": all,
-            "peers": peers,
         }),
     );
     if let Some(directory) = &args.out {
         let title = format!("{name}, {:.0} operations/s", args.rate);
-        super::save(directory, "failover", &document, report::chart(&title, &rows, &peers))?;
+        super::save(directory, "failover", &document, report::chart(&title, &rows))?;
     }
     if args.json {
         say(document);
     } else {
         say(format_args!("{machine}"));
         say(format_args!("{name}; {:.0} operations/s; {}", args.rate, args.placement.describe()));
-        say(report::table(&rows, &peers));
+        say(report::table(&rows));
         if let Some(parts) = report::parts(&rows) {
             say(parts);
         }

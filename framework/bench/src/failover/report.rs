@@ -40,17 +40,6 @@ pub(super) struct Row {
     pub(super) false_alarms: u64,
 }
 
-/// Result for another system, whose leader was killed.
-#[derive(Clone, Debug, Serialize)]
-pub struct Peer {
-    /// Name in the table and the chart.
-    pub name: String,
-    /// Reason why there is no result.
-    pub skipped: Option<&'static str>,
-    /// Time from killing the leader to the first reply to a write that was sent afterwards.
-    pub until_answered: Distribution,
-}
-
 impl Row {
     pub(super) fn new(kind: Kind, all: &[Repetition]) -> Self {
         let of_kind = || all.iter().filter(move |repetition| repetition.kind == kind);
@@ -81,8 +70,8 @@ impl Row {
     }
 }
 
-/// One line per kind of fault, and one per other system.
-pub(super) fn table(rows: &[Row], peers: &[Peer]) -> Table {
+/// One line per kind of fault.
+pub(super) fn table(rows: &[Row]) -> Table {
     let mut table = Table::new(&[
         "fault, ms",
         "repetitions",
@@ -103,13 +92,6 @@ pub(super) fn table(rows: &[Row], peers: &[Peer]) -> Table {
         let cells = [row.kind.name().to_owned(), row.repetitions.to_string()].into_iter();
         let cells = cells.chain(row.until_answered.cells()).chain(row.silence.cells());
         table.row(cells.chain([before, slowest, slowest_p99, row.false_alarms.to_string()]));
-    }
-    for peer in peers {
-        let times = peer.until_answered.count().to_string();
-        match peer.skipped {
-            Some(why) => table.row([peer.name.clone(), format!("skipped: {why}")]),
-            None => table.row([peer.name.clone(), times].into_iter().chain(peer.until_answered.cells())),
-        }
     }
     table
 }
@@ -151,12 +133,9 @@ pub(super) fn increments_summary(all: &[Repetition]) -> String {
     )
 }
 
-/// Chart of the longest time without a reply, for each kind of fault. For each other system it
-/// shows the time from the fault to the first reply.
-pub(super) fn chart(title: &str, rows: &[Row], peers: &[Peer]) -> Result<String, ChartError> {
-    let peers = peers.iter().filter(|peer| peer.skipped.is_none());
-    let peers = peers.map(|peer| peer.until_answered.line(peer.name.clone()));
-    let lines = rows.iter().map(|row| row.silence.line(row.kind.name().to_owned())).chain(peers);
+/// Chart of the longest time without a reply, for each kind of fault.
+pub(super) fn chart(title: &str, rows: &[Row]) -> Result<String, ChartError> {
+    let lines = rows.iter().map(|row| row.silence.line(row.kind.name().to_owned()));
     let labels = Labels { title, x: "% of the repetitions", y: "longest time without a reply, ms" };
     chart::lines(labels, &lines.collect::<Vec<_>>(), None)
 }

@@ -1,5 +1,5 @@
 //! `cargo lab bench compare`, extended with the baseline costs of the machine and with
-//! measurements of Redis and etcd.
+//! measurements of Redis.
 
 use std::process::ExitCode;
 use std::time::Duration;
@@ -30,8 +30,7 @@ pub(super) struct Args {
     /// Duration of each floor measurement, in seconds; 0 skips them.
     #[arg(long, value_name = "SECONDS", value_parser = parse_seconds, default_value = "1")]
     floor: Duration,
-    /// Also measure Redis and etcd, if they are installed: the same number of connections, each
-    /// with one write in flight.
+    /// Also measure Redis, if it is installed, with the same number of connections.
     #[arg(long)]
     peers: bool,
 }

@@ -1,11 +1,9 @@
 //! The `bench` command of the `lab` binary: the standard benchmarks, plus those that only this
-//! project runs. The additional benchmarks measure the machine itself, other systems, long runs, a
+//! project runs. The additional benchmarks measure the machine itself, Redis, long runs, a
 //! large state, and the experiments of the paper.
 
 pub(crate) mod aging;
 mod compare;
-mod etcd;
-mod failover;
 mod floor;
 mod peers;
 mod scale;
@@ -14,7 +12,7 @@ mod state;
 
 use std::process::ExitCode;
 
-use hovercraft_bench::{Subcommands, curve, run};
+use hovercraft_bench::{Subcommands, curve, failover, run};
 use hovercraft_commands::output::Failure;
 
 #[derive(clap::Subcommand, Debug)]
@@ -88,7 +86,6 @@ mod tests {
         for (name, options) in [
             ("compare", &["--rounds", "--floor", "--one-core", "--peers", "--out"][..]),
             ("scale", &["--modes", "--standard", "--paper", "--cpu"]),
-            ("failover", &["--portable", "--peers", "--out"]),
         ] {
             let help = definition().find_subcommand_mut(name).expect("the subcommand exists").render_help().to_string();
             let place = |option: &&str| help.find(&format!("  {option}")).expect("the help has the option");

@@ -1,9 +1,9 @@
-//! Redis and etcd for comparison, if they are installed: the same number of connections with one
+//! Redis for comparison, if it is installed: the same number of connections with one
 //! operation in flight each, values of the same size, and the same cores.
 //!
 //! Redis keeps all data in memory. It runs alone, alone with pipelines of 16 commands, and with two
-//! replicas of which one must have the write (`WAIT 1`), which is replication without consensus. etcd
-//! always writes to disk. It is used through its JSON gateway, so its cost includes the gateway.
+//! replicas of which one must have the write (`WAIT 1`), which is replication without consensus.
+//! `tests/peers` measures the systems that have consensus.
 
 use std::cell::RefCell;
 use std::path::Path;
@@ -22,7 +22,6 @@ use hovercraft_platform::{process, thread};
 use r2p2::Address;
 use serde::Serialize;
 
-use super::etcd::{Etcd, Puts, Timers};
 use super::servers::{self, Scratch, at, exchange, free_ports, wait_until};
 
 /// Number of commands that a connection to Redis sends at once, in the row with pipelining.
@@ -80,11 +79,6 @@ pub(crate) fn run(load: &LoadArgs, placement: &PlacementArgs, events: &Events) -
             true => bench.redis(name, replicas, sets, scratch.path())?,
         });
     }
-    let name = "etcd, 3 members";
-    peers.push(match installed("etcd") {
-        false => Peer::skipped(name, "etcd is not installed"),
-        true => bench.etcd(name, scratch.path())?,
-    });
     Ok(peers)
 }
 
@@ -117,12 +111,6 @@ impl Bench<'_> {
         })?;
         let mut dialogue = Resp { sets, waits: replicas > 0, number: 0, load: self.load };
         self.measure(name, &[server], (&mut dialogue, sets), &processes)
-    }
-
-    fn etcd(&self, name: &str, scratch: &Path) -> Result<Peer, Failure> {
-        let etcd = Etcd::start(name, Timers::default(), scratch, self.placement)?;
-        let mut puts = Puts::new(self.load.operations.records, self.load.operations.value_len());
-        self.measure(name, &etcd.servers(), (&mut puts, 1), &etcd.members)
     }
 
     /// Runs a closed loop against `servers`, and measures the rate, latency and processor time.

@@ -64,11 +64,11 @@ pub(super) fn free_ports(count: usize) -> Result<Vec<u16>, Failure> {
 }
 
 /// Sends one request on a new connection, and returns the start of the reply: one read of at most
-/// 1024 bytes. The result is empty after an error, or without a reply within `timeout`.
-pub(super) fn exchange_within(server: Address, request: &[u8], timeout: Duration) -> Vec<u8> {
+/// 1024 bytes. The result is empty after an error, or without a reply within one second.
+pub(super) fn exchange(server: Address, request: &[u8]) -> Vec<u8> {
     let ask = || {
         let mut stream = TcpStream::connect(server)?;
-        stream.set_read_timeout(Some(timeout))?;
+        stream.set_read_timeout(Some(Duration::from_secs(1)))?;
         stream.write_all(request)?;
         let mut reply = vec![0; 1024];
         let len = stream.read(&mut reply)?;
@@ -76,11 +76,6 @@ pub(super) fn exchange_within(server: Address, request: &[u8], timeout: Duration
         Ok::<_, std::io::Error>(reply)
     };
     ask().unwrap_or_default()
-}
-
-/// Returns the reply of a server to one request, or nothing if there is none within one second.
-pub(super) fn exchange(server: Address, request: &[u8]) -> Vec<u8> {
-    exchange_within(server, request, Duration::from_secs(1))
 }
 
 pub(super) fn wait_until(name: &str, mut ready: impl FnMut() -> bool) -> Result<(), Failure> {

@@ -11,7 +11,7 @@ use hovercraft_bench::cgroups::{Cgroup, Controller, Resource};
 use hovercraft_bench::failover::wait;
 use hovercraft_bench::load::LoadArgs;
 use hovercraft_bench::placement::PlacementArgs;
-use hovercraft_bench::progress::{self, ProgressBar, Watch};
+use hovercraft_bench::progress::{self, ProgressBar};
 use hovercraft_bench::system::{GroupArgs, System};
 use hovercraft_bench::trial::{self, Bench, ENDLESS};
 use hovercraft_bench::workload::WorkloadOptions;
@@ -27,17 +27,13 @@ use hovercraft_core::node::StatusReport;
 use hovercraft_measure::arrivals;
 use hovercraft_measure::generator::{self, Ended, GeneratorError, Observer, Options, Request, Requests};
 use hovercraft_measure::latencies::Latencies;
-use hovercraft_measure::machine::{self, Machine, installed};
+use hovercraft_measure::machine::{self, Machine};
 use hovercraft_measure::statistics::median;
-use hovercraft_measure::tcp::{self, RequestProtocol};
 use hovercraft_measure::verdict::Demands;
-use hovercraft_platform::{process, thread};
+use hovercraft_platform::process;
 use r2p2::Instant;
 use r2p2_udp::Clock;
 use serde_json::{Value, json};
-
-use super::etcd::{Etcd, MEMBERS, Puts, Timers};
-use super::servers::{Scratch, exchange_within};
 
 /// Size of a value in bytes.
 const VALUE_LEN: usize = 1000;
@@ -64,7 +60,7 @@ const PACE: Duration = Duration::from_millis(20);
 /// figure with its goal. The files are in $TMPDIR, which must be on a disk.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:\n  \
-        sudo target/release/lab bench state --etcd\n  \
+        sudo target/release/lab bench state\n  \
         hovercraft bench state --size-mb 100 --memory-mib 0 --duration 5")]
 pub(crate) struct Args {
     /// Size of the state in MB, 40 to 7000, in values of 1000 bytes.
@@ -86,9 +82,6 @@ pub(crate) struct Args {
     /// rate of uniform writes].
     #[arg(long, value_name = "RATE", value_parser = parse_rate)]
     rate: Option<f64>,
-    /// Also measure etcd with the same data, without a limit on its memory.
-    #[arg(long)]
-    etcd: bool,
     #[command(flatten)]
     placement: PlacementArgs,
     /// Print the result as one JSON object.
@@ -99,9 +92,6 @@ pub(crate) struct Args {
 pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     if args.durability == DurabilityArg::Memory {
         return Err(Failure::usage("--durability memory keeps no state on disk; choose os or sync"));
-    }
-    if args.etcd && !installed("etcd") {
-        return Err(Failure::usage("etcd is not installed; install it, or leave out --etcd"));
     }
     let load = args.load(args.records());
     load.check()?;
@@ -119,16 +109,10 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let memory = limit.map_or_else(|| "no limit on memory".to_owned(), |it| format!("{} per node", short_bytes(it)));
     run.print(&format!("{machine}\n{}; {}; {memory}\n", system.name, load.describe()));
     run.confine(cluster(&mut system).nodes.values(), limit)?;
-    let measured = run.with_memory("memory", |run| run.hovercraft(&mut system));
+    let measured = run.with_memory(|run| run.hovercraft(&mut system));
     // The death of a node explains any other failure.
     system.expect_all_alive().and(measured)?;
     system.stop(&events);
-    if args.etcd {
-        let scratch = Scratch::new()?;
-        let mut etcd = Etcd::start("etcd", Timers::default(), scratch.path(), &args.placement)?;
-        run.confine(etcd.members.iter(), None)?;
-        run.with_memory("etcd: memory", |run| run.etcd(&mut etcd))?;
-    }
     if args.json {
         say(document(&machine, json!({ "load": load.json(), "figures": run.figures })));
     }
@@ -166,7 +150,7 @@ struct Run<'a> {
     clock: Clock,
     bar: ProgressBar,
     controller: Option<Controller>,
-    /// The cgroup of each node or etcd member, in their order; empty without a limit on memory.
+    /// The cgroup of each node, in their order; empty without a limit on memory.
     cgroups: Vec<Cgroup>,
     figures: Vec<Value>,
 }
@@ -198,13 +182,9 @@ impl Run<'_> {
         let (name, began) = (format!("fill to {} MB", records * VALUE_LEN as u64 / 1_000_000), self.clock.now());
         self.bar.set_name(name.clone());
         self.bench(&self.args.load(records)).fill(system, &self.bar)?;
-        self.fill_rate(&name, records, began);
-        Ok(())
-    }
-
-    fn fill_rate(&mut self, name: &str, records: u64, began: Instant) {
         let time = self.clock.now().since(began);
-        self.figure(name, records as f64 / time.as_secs_f64(), "/s", None, &format!("in {}", short_time(time)));
+        self.figure(&name, records as f64 / time.as_secs_f64(), "/s", None, &format!("in {}", short_time(time)));
+        Ok(())
     }
 
     /// Measures a closed loop, and returns its writes per second.
@@ -329,8 +309,7 @@ impl Run<'_> {
         };
         let began = self.clock.now();
         let (worked, loaded) = std::thread::scope(|scope| {
-            let loaded =
-                scope.spawn(|| generator::run(&options, &requests, &mut Until::new(|_| stop.load(Ordering::Relaxed))));
+            let loaded = scope.spawn(|| generator::run(&options, &requests, &mut Until(&stop)));
             let worked = work(cluster(system));
             stop.store(true, Ordering::Relaxed);
             (worked, loaded.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
@@ -359,50 +338,6 @@ impl Run<'_> {
         self.figure("disk, journal", mib(journal), "MiB", None, "");
     }
 
-    fn etcd(&mut self, etcd: &mut Etcd<'_>) -> Result<(), Failure> {
-        let load = self.args.load(self.args.records());
-        let servers = etcd.servers();
-        let (records, connections, began) = (load.operations.records, (CLIENTS * WINDOW) as usize, self.clock.now());
-        let cores = self.args.placement.load();
-        let put = |puts: &mut Puts, warm_up, duration, observer: &mut dyn Observer| {
-            let run = || tcp::closed_loop(&servers, connections, warm_up, duration, puts, observer);
-            thread::on_cores(&cores, run).unwrap_or_else(|error| Err(error.into()))
-        };
-        let mut is_full = Until::new(|answered| {
-            self.progress("etcd: fill", answered as f64 / records as f64);
-            answered >= records + connections as u64 || self.events.take_stop()
-        });
-        let filled = put(&mut Puts::new(records, VALUE_LEN), Duration::ZERO, ENDLESS, &mut is_full);
-        unless_given_up(filled)?;
-        if is_full.answered < records {
-            return Err(trial::failure(GeneratorError::GivenUp));
-        }
-        self.fill_rate("etcd: fill", records, began);
-        for (name, records) in [("etcd: hot writes", HOT), ("etcd: uniform writes", records)] {
-            self.bar.set_name(name.to_owned());
-            let mut watch = Watch { bar: self.bar.clone(), events: self.events, on_boundary: Box::new(|_| {}) };
-            let report = put(&mut Puts::new(records, VALUE_LEN).scattered(), load.warm_up, load.duration, &mut watch);
-            let report = report.map_err(trial::failure)?;
-            let note = format!("p99 {}", short_time(report.latencies.quantile(0.99)));
-            self.figure(name, report.answered as f64 / load.duration.as_secs_f64(), "/s", None, &note);
-        }
-        let (mut puts, mut request, mut times) = (Puts::new(1, VALUE_LEN), Vec::new(), Vec::new());
-        puts.request(&mut request);
-        for (member, server) in servers.into_iter().enumerate() {
-            self.progress("etcd: restart", member as f64 / MEMBERS as f64);
-            wait(self.events, self.clock, BEFORE_KILL)?;
-            let killed = self.clock.now();
-            etcd.restart(member)?;
-            self.cgroups.get(member).map_or(Ok(()), |cgroup| cgroup.add(etcd.members[member].pid()))?;
-            times.push(self.until_restarted("a member of etcd", killed, || {
-                let is_ready = puts.answered(&exchange_within(server, &request, 10 * PACE)) == Ok(true);
-                Ok((!is_ready).then(|| "it accepts no write".to_owned()))
-            })?);
-        }
-        self.median("etcd: restart, answers", &times, None);
-        Ok(())
-    }
-
     /// Gives each process a cgroup with this limit on its memory, unless `--memory-mib` is 0.
     fn confine<'p>(&mut self, processes: impl Iterator<Item = &'p Process>, limit: Option<u64>) -> Result<(), Failure> {
         if let Some(controller) = &self.controller {
@@ -412,7 +347,7 @@ impl Run<'_> {
     }
 
     /// Calls `work`, and reports the peak memory of any child process, even if `work` fails.
-    fn with_memory(&mut self, name: &str, work: impl FnOnce(&mut Self) -> Result<(), Failure>) -> Result<(), Failure> {
+    fn with_memory(&mut self, work: impl FnOnce(&mut Self) -> Result<(), Failure>) -> Result<(), Failure> {
         let (working, ended) = mpsc::channel::<()>();
         let sampler = std::thread::spawn(move || {
             let mut peak = 0;
@@ -424,9 +359,9 @@ impl Run<'_> {
         });
         let result = work(self);
         drop(working);
-        self.figure(&format!("{name}, anonymous"), sampler.join().map_or(f64::NAN, mib), "MiB", None, "peak");
+        self.figure("memory, anonymous", sampler.join().map_or(f64::NAN, mib), "MiB", None, "peak");
         let total = self.cgroups.iter().filter_map(Cgroup::peak_memory).max();
-        self.figure(&format!("{name}, total"), total.map_or(f64::NAN, mib), "MiB", None, "peak, with page cache");
+        self.figure("memory, total", total.map_or(f64::NAN, mib), "MiB", None, "peak, with page cache");
         result
     }
 
@@ -530,24 +465,11 @@ impl Requests for Recorded {
     }
 }
 
-/// An observer that ends a load once `is_over` returns true for the number of answered operations.
-struct Until<F> {
-    is_over: F,
-    answered: u64,
-}
+/// An observer that ends a load once its flag is set.
+struct Until<'a>(&'a AtomicBool);
 
-impl<F: FnMut(u64) -> bool> Until<F> {
-    const fn new(is_over: F) -> Self {
-        Self { is_over, answered: 0 }
-    }
-}
-
-impl<F: FnMut(u64) -> bool> Observer for Until<F> {
-    fn progress(&mut self, _: f64, answered: u64) {
-        self.answered = answered;
-    }
-
+impl Observer for Until<'_> {
     fn give_up(&mut self) -> bool {
-        (self.is_over)(self.answered)
+        self.0.load(Ordering::Relaxed)
     }
 }
