@@ -1,0 +1,321 @@
+//! The closed loop that drives etcd and hiqlite. It follows `hovercraft bench run --workload kv`.
+
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+use anyhow::{Result, ensure};
+use hdrhistogram::Histogram;
+use rand::rngs::SmallRng;
+use rand::{Rng, RngCore, SeedableRng};
+use serde::{Deserialize, Serialize};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+/// Time after which an operation counts as failed.
+pub const TIMEOUT: Duration = Duration::from_secs(30);
+/// Number of writes in flight while the records are created.
+const FILL_IN_FLIGHT: u64 = 256;
+
+/// Settings that all runs share.
+#[derive(clap::Args, Clone, Copy, Serialize, Deserialize, Debug)]
+pub struct Workload {
+    /// Number of connections that share the operations in flight.
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=512))]
+    pub connections: u16,
+    /// Number of threads of a remote client.
+    #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u16).range(1..=64))]
+    pub load_threads: u16,
+    /// Number of records, which are all equally popular.
+    #[arg(long, value_name = "N", default_value_t = 1000, value_parser = clap::value_parser!(u64).range(1..=10_000_000))]
+    pub records: u64,
+    /// Size of a value in bytes. A key has 16.
+    #[arg(long, value_name = "BYTES", default_value_t = 24, value_parser = clap::value_parser!(u16).range(1..=16_384))]
+    pub value_size: u16,
+    /// Duration of the load before each measurement, in milliseconds.
+    #[arg(long, value_name = "MS", default_value_t = 200)]
+    pub warm_up_ms: u64,
+    /// Duration of each measurement, in milliseconds.
+    #[arg(long, value_name = "MS", default_value_t = 700, value_parser = clap::value_parser!(u64).range(1..))]
+    pub duration_ms: u64,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Deserialize, Debug)]
+#[serde(rename_all = "snake_case")]
+pub enum Operation {
+    Write,
+    Read,
+}
+
+impl Operation {
+    pub const ALL: [Self; 2] = [Self::Write, Self::Read];
+
+    pub fn plural(self) -> &'static str {
+        match self {
+            Self::Write => "Writes",
+            Self::Read => "Reads",
+        }
+    }
+}
+
+/// The load of one run.
+#[derive(Clone, Copy, Serialize, Deserialize, Debug)]
+pub struct Load {
+    pub workload: Workload,
+    pub operation: Operation,
+    pub in_flight: u16,
+}
+
+impl Load {
+    /// Number of connections that have an operation in flight.
+    pub fn connections(&self) -> u16 {
+        self.workload.connections.min(self.in_flight)
+    }
+}
+
+/// The result of one run.
+#[derive(Clone, Copy, PartialEq, Serialize, Deserialize, Debug)]
+pub struct Measurement {
+    /// Successful operations per second.
+    pub rate: f64,
+    pub p50_us: f64,
+    pub p99_us: f64,
+    /// Number of operations that failed or timed out.
+    pub failed: u64,
+}
+
+/// A connection to a key-value store. Its clones share the connection.
+pub trait Store: Clone + Send + 'static {
+    fn put(&mut self, key: String, value: Vec<u8>) -> impl Future<Output = Result<()>> + Send;
+
+    /// Reads a record, and returns whether it exists.
+    fn get(&mut self, key: String) -> impl Future<Output = Result<bool>> + Send;
+}
+
+pub fn key(record: u64) -> String {
+    format!("user{record:012}")
+}
+
+/// Creates all records.
+pub async fn fill(store: &impl Store, workload: Workload) -> Result<()> {
+    let mut writers = JoinSet::new();
+    for first in 0..FILL_IN_FLIGHT {
+        let mut store = store.clone();
+        writers.spawn(async move {
+            for record in (first..workload.records).step_by(FILL_IN_FLIGHT as usize) {
+                timeout(TIMEOUT, store.put(key(record), vec![0; workload.value_size.into()])).await??;
+            }
+            Ok(())
+        });
+    }
+    writers.join_all().await.into_iter().collect()
+}
+
+/// Keeps `load.in_flight` operations in flight, spread evenly over `connections`.
+pub async fn run(connections: &[impl Store], load: Load) -> Result<Measurement> {
+    let tally = Arc::new(Mutex::new(Tally::new(load, Instant::now())));
+    let mut callers = JoinSet::new();
+    for (seed, store) in (0..load.in_flight).zip(connections.iter().cycle()) {
+        callers.spawn(call_repeatedly(store.clone(), load, seed.into(), tally.clone()));
+    }
+
+    // Waiting for all callers also keeps the next run from inheriting a backlog.
+    callers.join_all().await;
+    Ok(tally.lock().unwrap().measurement())
+}
+
+async fn call_repeatedly(mut store: impl Store, load: Load, seed: u64, tally: Arc<Mutex<Tally>>) {
+    let mut rng = SmallRng::seed_from_u64(seed);
+    loop {
+        let start = Instant::now();
+        let result = call(&mut store, &load, &mut rng).await;
+        let end = Instant::now();
+        if tally.lock().unwrap().record(result, start, end) == Phase::Over {
+            return;
+        }
+
+        // A call that never waits must not starve the other tasks.
+        tokio::task::coop::consume_budget().await;
+    }
+}
+
+async fn call(store: &mut impl Store, load: &Load, rng: &mut SmallRng) -> Result<()> {
+    let record = rng.random_range(0..load.workload.records);
+    match load.operation {
+        Operation::Write => {
+            // SQLite would skip the write of an unchanged value.
+            let mut value = vec![0; load.workload.value_size.into()];
+            rng.fill_bytes(&mut value);
+            timeout(TIMEOUT, store.put(key(record), value)).await?
+        }
+        Operation::Read => {
+            let exists = timeout(TIMEOUT, store.get(key(record))).await??;
+            ensure!(exists, "the record {} is missing", key(record));
+            Ok(())
+        }
+    }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Phase {
+    WarmUp,
+    Measuring,
+    Over,
+}
+
+/// The outcomes of the operations of one run.
+///
+/// A phase lasts for a whole number of *laps*, in each of which as many operations end as are in
+/// flight. A system may answer all of them in one burst, and a fixed interval would then count
+/// too many or none.
+struct Tally {
+    load: Load,
+    phase: Phase,
+    phase_start: Instant,
+    /// Duration of the measurement, once it is over.
+    measured: Duration,
+    /// Operations that have ended, in any phase.
+    ended: u64,
+    /// Operations that have failed, in any phase.
+    failed: u64,
+    /// Latencies of the operations that succeeded during the measurement.
+    latencies_ns: Histogram<u64>,
+}
+
+impl Tally {
+    fn new(load: Load, now: Instant) -> Self {
+        Self {
+            load,
+            phase: Phase::WarmUp,
+            phase_start: now,
+            measured: Duration::ZERO,
+            ended: 0,
+            failed: 0,
+            latencies_ns: Histogram::new_with_max(2 * TIMEOUT.as_nanos() as u64, 3).expect("the bounds are valid"),
+        }
+    }
+
+    /// Counts an operation, and returns the phase that follows it.
+    fn record(&mut self, result: Result<()>, start: Instant, end: Instant) -> Phase {
+        match result {
+            Ok(()) if self.phase == Phase::Measuring => {
+                self.latencies_ns.saturating_record((end - start).as_nanos() as u64);
+            }
+            Ok(()) => {}
+            Err(error) => {
+                if self.failed == 0 {
+                    eprintln!("an operation failed: {error:#}");
+                }
+                self.failed += 1;
+            }
+        }
+
+        self.ended += 1;
+        if self.ended.is_multiple_of(self.load.in_flight.into()) {
+            self.end_lap(end);
+        }
+        self.phase
+    }
+
+    fn end_lap(&mut self, now: Instant) {
+        let elapsed = now - self.phase_start;
+        match self.phase {
+            Phase::WarmUp if elapsed >= Duration::from_millis(self.load.workload.warm_up_ms) => {
+                self.phase = Phase::Measuring;
+                self.phase_start = now;
+            }
+            Phase::Measuring if elapsed >= Duration::from_millis(self.load.workload.duration_ms) => {
+                self.phase = Phase::Over;
+                self.measured = elapsed;
+            }
+            _ => {}
+        }
+    }
+
+    fn measurement(&self) -> Measurement {
+        let quantile_us = |quantile| self.latencies_ns.value_at_quantile(quantile) as f64 / 1e3;
+        Measurement {
+            rate: self.latencies_ns.len() as f64 / self.measured.as_secs_f64(),
+            p50_us: quantile_us(0.5),
+            p99_us: quantile_us(0.99),
+            failed: self.failed,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use tokio::time::sleep;
+
+    use super::*;
+
+    const WORKLOAD: Workload =
+        Workload { connections: 2, load_threads: 1, records: 300, value_size: 24, warm_up_ms: 0, duration_ms: 20 };
+
+    #[derive(Default)]
+    struct Seen {
+        keys: BTreeSet<String>,
+        in_flight: u16,
+        in_flight_max: u16,
+    }
+
+    #[derive(Clone, Default)]
+    struct Fake(Arc<Mutex<Seen>>);
+
+    impl Store for Fake {
+        async fn put(&mut self, key: String, _: Vec<u8>) -> Result<()> {
+            self.0.lock().unwrap().in_flight += 1;
+            sleep(Duration::from_millis(1)).await;
+
+            let mut seen = self.0.lock().unwrap();
+            seen.in_flight_max = seen.in_flight_max.max(seen.in_flight);
+            seen.in_flight -= 1;
+            seen.keys.insert(key);
+            Ok(())
+        }
+
+        async fn get(&mut self, key: String) -> Result<bool> {
+            Ok(self.0.lock().unwrap().keys.contains(&key))
+        }
+    }
+
+    #[tokio::test]
+    async fn connections_share_the_operations_in_flight_and_none_is_left() {
+        let stores = [Fake::default(), Fake::default()];
+        run(&stores, Load { workload: WORKLOAD, operation: Operation::Write, in_flight: 8 }).await.unwrap();
+
+        for store in stores {
+            let seen = store.0.lock().unwrap();
+            assert_eq!((seen.in_flight_max, seen.in_flight), (4, 0));
+        }
+    }
+
+    #[tokio::test]
+    async fn reads_fail_until_the_store_is_filled() {
+        let stores = [Fake::default()];
+        let reads = Load { workload: WORKLOAD, operation: Operation::Read, in_flight: 1 };
+        let empty = run(&stores, reads).await.unwrap();
+        assert!(empty.failed > 0 && empty.rate == 0.0, "{empty:?}");
+
+        fill(&stores[0], WORKLOAD).await.unwrap();
+        assert_eq!(stores[0].0.lock().unwrap().keys.len(), 300);
+        assert_eq!(run(&stores, reads).await.unwrap().failed, 0);
+    }
+
+    #[test]
+    fn bursts_that_are_rarer_than_the_duration_give_the_true_rate() {
+        let start = Instant::now();
+        let mut tally = Tally::new(Load { workload: WORKLOAD, operation: Operation::Write, in_flight: 8 }, start);
+        let second = Duration::from_secs(1);
+        for burst in 1..=3 {
+            let end = start + second * burst;
+            for _ in 0..8 {
+                tally.record(Ok(()), end - second, end);
+            }
+        }
+
+        assert_eq!(tally.phase, Phase::Over);
+        assert_eq!(tally.measurement().rate, 8.0);
+    }
+}

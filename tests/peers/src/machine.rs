@@ -1,0 +1,65 @@
+//! A description of the machine, for the report.
+
+use std::fs::{self, File};
+use std::io::Write;
+use std::time::Instant;
+use std::{fmt, thread};
+
+use anyhow::Result;
+use serde::Serialize;
+
+use crate::servers;
+
+/// Number of appends that [`sync_ms`] measures.
+const SYNCS: usize = 51;
+
+#[derive(Serialize, Debug)]
+pub struct Machine {
+    processor: String,
+    cores: usize,
+    kernel: String,
+    /// Load average of the minute before the benchmark.
+    load: String,
+    /// Median time to append 4 KiB and sync them, where the nodes keep their files.
+    sync_ms: f64,
+}
+
+impl Machine {
+    pub fn this() -> Result<Self> {
+        let read = |path| fs::read_to_string(path).unwrap_or_default();
+        let or_unknown = |text: Option<&str>| text.unwrap_or("unknown").trim().to_owned();
+        let cpuinfo = read("/proc/cpuinfo");
+        let processor = cpuinfo.lines().find_map(|line| Some(line.strip_prefix("model name")?.split_once(':')?.1));
+
+        Ok(Self {
+            processor: or_unknown(processor),
+            cores: thread::available_parallelism()?.get(),
+            kernel: or_unknown(read("/proc/sys/kernel/osrelease").lines().next()),
+            load: or_unknown(read("/proc/loadavg").split_whitespace().next()),
+            sync_ms: sync_ms()?,
+        })
+    }
+}
+
+impl fmt::Display for Machine {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { processor, cores, kernel, load, sync_ms } = self;
+        write!(f, "{processor}, {cores} cores, kernel {kernel}, load average {load}; a sync takes {sync_ms:.2} ms")
+    }
+}
+
+/// Measures the disk, whose speed decides the durable rows. It also reveals a `$TMPDIR` in memory.
+fn sync_ms() -> Result<f64> {
+    let directory = servers::scratch()?;
+    let mut file = File::create(directory.path().join("probe"))?;
+    let mut times = Vec::new();
+    for _ in 0..SYNCS {
+        let start = Instant::now();
+        file.write_all(&[1; 4096])?;
+        file.sync_data()?;
+        times.push(start.elapsed());
+    }
+
+    times.sort();
+    Ok(times[SYNCS / 2].as_secs_f64() * 1e3)
+}

@@ -1,0 +1,68 @@
+//! Helpers for server processes on this machine.
+
+use std::fs::{self, File};
+use std::net::{Ipv4Addr, TcpListener};
+use std::path::Path;
+use std::time::Duration;
+
+use anyhow::{Context, Result, anyhow};
+use tempfile::TempDir;
+use tokio::process::{Child, Command};
+use tokio::time::{sleep, timeout};
+
+/// Number of nodes in every cluster.
+pub const NODES: usize = 3;
+/// Time limit for a cluster to become ready.
+const START_TIMEOUT: Duration = Duration::from_secs(120);
+/// Interval between two checks of a cluster that is not ready.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// Number of lines of each log that an error quotes.
+const LOG_LINES: usize = 5;
+
+/// Creates a directory in `$TMPDIR`, which is removed when dropped.
+pub fn scratch() -> Result<TempDir> {
+    TempDir::with_prefix("peers-").context("cannot create a temporary directory")
+}
+
+/// Returns TCP ports that are free now.
+pub fn free_ports(count: usize) -> Result<Vec<u16>> {
+    // All listeners exist together, so that the ports differ.
+    let listeners = (0..count).map(|_| TcpListener::bind((Ipv4Addr::LOCALHOST, 0))).collect::<Result<Vec<_>, _>>()?;
+    listeners.iter().map(|listener| Ok(listener.local_addr()?.port())).collect()
+}
+
+/// Starts the node with this index, with its log in `directory`. Dropping the result kills it.
+pub fn spawn(command: &mut Command, directory: &Path, node: usize) -> Result<Child> {
+    let log = File::create(directory.join(format!("{node}.log")))?;
+    let child = command.stderr(log).kill_on_drop(true).spawn();
+    child.with_context(|| format!("cannot start {}", command.as_std().get_program().display()))
+}
+
+/// Repeats `check` until it succeeds. After a timeout, the error quotes the logs in `directory`.
+pub async fn wait_until<T>(directory: &Path, check: impl AsyncFn() -> Result<T>) -> Result<T> {
+    let mut last_error = anyhow!("no reply");
+    let attempts = async {
+        loop {
+            match check().await {
+                Ok(value) => return value,
+                Err(error) => last_error = error,
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    };
+
+    let result = timeout(START_TIMEOUT, attempts).await;
+    result.map_err(|_| anyhow!("the cluster is not ready after {START_TIMEOUT:?}: {last_error:#}{}", logs(directory)))
+}
+
+/// Returns the last lines of each node's log.
+pub fn logs(directory: &Path) -> String {
+    let mut text = String::new();
+    for node in 0..NODES {
+        let log = fs::read_to_string(directory.join(format!("{node}.log"))).unwrap_or_default();
+        for line in log.lines().skip(log.lines().count().saturating_sub(LOG_LINES)) {
+            text += &format!("\nnode {}: {line}", node + 1);
+        }
+    }
+    text
+}

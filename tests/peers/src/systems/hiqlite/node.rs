@@ -1,0 +1,81 @@
+//! The process of one hiqlite node.
+
+use anyhow::{Result, ensure};
+use hiqlite::{LogSync, Node, NodeConfig, RaftConfig};
+use tokio::io::{AsyncBufReadExt, BufReader};
+
+use super::store::{Cache, Connection, SECRET};
+use crate::load;
+use crate::systems::Durability;
+
+/// Log entries between two snapshots. hiqlite's authors advise raising the default of 10,000 for
+/// loads with many writes.
+const LOGS_UNTIL_SNAPSHOT: u64 = 100_000;
+/// Size of a WAL file in bytes, as in hiqlite's own benchmark.
+const WAL_SIZE: u32 = 8 << 20;
+
+/// Run a hiqlite node until stdin is closed.
+#[derive(clap::Args, Debug)]
+pub struct Args {
+    /// Id of this node, from 1.
+    #[arg(long)]
+    id: u64,
+    /// The API port and the Raft port of each node.
+    #[arg(long, value_delimiter = ',')]
+    ports: Vec<u16>,
+    #[arg(long, value_enum)]
+    durability: Durability,
+    #[arg(long)]
+    data_dir: String,
+}
+
+/// Returns the members of a cluster with these ports: for each node that of its API, then that of Raft.
+pub fn members(ports: &[u16]) -> Vec<Node> {
+    let address = |port| format!("127.0.0.1:{port}");
+    let member = |(id, ports): (u64, &[u16])| Node { id, addr_api: address(ports[0]), addr_raft: address(ports[1]) };
+    (1..).zip(ports.chunks_exact(2)).map(member).collect()
+}
+
+/// Runs a node. Each line on stdin is a [`load::Load`] in JSON, which the node runs with its embedded
+/// client. It replies with a [`load::Measurement`] on stdout.
+#[tokio::main]
+pub async fn run(args: &Args) -> Result<()> {
+    let client = hiqlite::start_node_with_cache::<Cache>(config(args)).await?;
+    let connections = [Connection::new(client, args.durability)];
+
+    let mut requests = BufReader::new(tokio::io::stdin()).lines();
+    while let Some(request) = requests.next_line().await? {
+        let measurement = load::run(&connections, serde_json::from_str(&request)?).await?;
+        ensure!(connections[0].leader().await? == args.id, "the leader changed during the run");
+        println!("{}", serde_json::to_string(&measurement)?);
+    }
+    Ok(())
+}
+
+/// The settings follow the advice in `examples/bench` in hiqlite's repository.
+fn config(args: &Args) -> NodeConfig {
+    let defaults = NodeConfig::default();
+    let raft_config = RaftConfig {
+        // Its authors suggest a higher limit than 128 for many writes.
+        max_payload_entries: 1024,
+        // Heartbeats wait behind writes, so the defaults cause elections with 1024 in flight.
+        heartbeat_interval: 1000,
+        election_timeout_min: 20_000,
+        election_timeout_max: 30_000,
+        ..NodeConfig::default_raft_config(LOGS_UNTIL_SNAPSHOT)
+    };
+    NodeConfig {
+        node_id: args.id,
+        nodes: members(&args.ports),
+        listen_addr_api: "127.0.0.1".into(),
+        listen_addr_raft: "127.0.0.1".into(),
+        data_dir: args.data_dir.clone().into(),
+        secret_raft: SECRET.to_owned(),
+        secret_api: SECRET.to_owned(),
+        raft_config,
+        wal_size: WAL_SIZE,
+        wal_sync: if args.durability == Durability::Sync { LogSync::Immediate } else { defaults.wal_sync.clone() },
+        cache_storage_disk: false,
+        ..defaults
+    }
+}

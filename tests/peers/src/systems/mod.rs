@@ -1,0 +1,105 @@
+//! The systems that are compared.
+
+pub mod etcd;
+pub mod hiqlite;
+pub mod hovercraft;
+
+use clap::ValueEnum;
+use serde::Serialize;
+
+use crate::load::Operation;
+
+#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Serialize, Debug)]
+#[serde(rename_all = "snake_case")]
+pub enum System {
+    Hovercraft,
+    Etcd,
+    Hiqlite,
+}
+
+/// The failures that an acknowledged write survives. Only equal levels are compared.
+#[derive(ValueEnum, Clone, Copy, PartialEq, Eq, Serialize, Debug)]
+#[serde(rename_all = "snake_case")]
+pub enum Durability {
+    /// The failure of one node.
+    Memory,
+    /// A crash of all processes, but not power loss.
+    Os,
+    /// Power loss of all machines.
+    Sync,
+}
+
+impl Durability {
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Memory => "memory",
+            Self::Os => "os",
+            Self::Sync => "sync",
+        }
+    }
+}
+
+/// The way in which the load reaches a cluster.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Debug)]
+#[serde(rename_all = "snake_case")]
+pub enum Access {
+    /// The system's client with its defaults, in a separate process.
+    Remote,
+    /// HovercRaft's client, with a request for each operation.
+    Unbundled,
+    /// hiqlite's client, inside the leader's process.
+    InLeader,
+}
+
+/// A row of a table.
+#[derive(Clone, Copy, PartialEq, Eq, Serialize, Debug)]
+pub struct Case {
+    pub system: System,
+    pub durability: Durability,
+    pub access: Access,
+    pub operation: Operation,
+}
+
+impl Case {
+    /// Returns what is measured on one cluster. The result is empty if the system lacks this durability.
+    pub fn all(system: System, durability: Durability) -> Vec<Self> {
+        let accesses: &[Access] = match (system, durability) {
+            // The levels on either side show the effect of bundles, so this row is not worth its time.
+            (System::Hovercraft, Durability::Os) => &[Access::Remote],
+            (System::Hovercraft, _) => &[Access::Remote, Access::Unbundled],
+            (System::Etcd, Durability::Memory) => &[],
+            (System::Etcd, _) => &[Access::Remote],
+            (System::Hiqlite, _) => &[Access::Remote, Access::InLeader],
+        };
+
+        let mut cases = Vec::new();
+        for operation in Operation::ALL {
+            cases.extend(accesses.iter().map(|&access| Self { system, durability, access, operation }));
+        }
+        // The option that turns bundles off also sends reads through the log, which no user would do.
+        cases.retain(|case| (case.access, case.operation) != (Access::Unbundled, Operation::Read));
+        cases
+    }
+
+    /// Whether the operation is linearizable. hiqlite's cache reads a replica without asking a quorum.
+    pub fn is_linearizable(&self) -> bool {
+        (self.system, self.durability, self.operation) != (System::Hiqlite, Durability::Memory, Operation::Read)
+    }
+
+    pub fn name(&self) -> String {
+        let system = match (self.system, self.durability) {
+            (System::Hovercraft, _) => "HovercRaft",
+            (System::Etcd, Durability::Sync) => "etcd",
+            (System::Etcd, _) => "etcd without fsync",
+            (System::Hiqlite, Durability::Memory) => "hiqlite cache",
+            (System::Hiqlite, _) => "hiqlite SQLite",
+        };
+        let access = match self.access {
+            Access::Remote => "",
+            Access::Unbundled => ", no bundles",
+            Access::InLeader => ", in the leader",
+        };
+        let caveat = if self.is_linearizable() { "" } else { " (not linearizable)" };
+        format!("{system}{access}{caveat}")
+    }
+}
