@@ -380,6 +380,7 @@ impl Cluster {
         let mut config = ClusterConfig { durability: Some(durability), ..unicast_config(3) };
         // Otherwise the leader of an idle cluster gives all replies.
         config.replier_choice = ReplierChoice::Random;
+        config.client.direct_reads = false;
         Self { nodes: Nodes::new(config), jobs: BTreeMap::new(), last_id: 0 }
     }
 
