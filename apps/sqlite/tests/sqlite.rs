@@ -218,6 +218,7 @@ impl Cluster {
         config.data_dir = Some(directory.join("data"));
         config.runtime_dir = Some(directory.join("run"));
         config.replier_choice = ReplierChoice::Random;
+        config.client.direct_reads = false;
         config.limits.snapshot_bytes = 64 << 10;
         config.faults.duplicate = 0.2;
         config.client.operation_timeout_ms = 60_000;
