@@ -61,7 +61,7 @@ pub struct Case {
 }
 
 impl Case {
-    /// Returns what is measured on one cluster. The result is empty if the system lacks this durability.
+    /// Returns what is measured on one cluster. The result is empty if the system does not have this durability.
     pub fn all(system: System, durability: Durability) -> Vec<Self> {
         let accesses: &[Access] = match (system, durability) {
             // The levels on either side show the effect of bundles, so this row is not worth its time.

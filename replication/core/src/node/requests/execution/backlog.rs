@@ -183,7 +183,8 @@ impl Backlog {
             return;
         }
 
-        let (began, before) = (self.executed.0.max(self.rounds[0].at), self.executed.1);
+        let began = self.executed.0.max(self.rounds[0].at);
+        let before = self.executed.1;
         self.executed = (now, self.rounds[complete - 1].until);
         for _ in 0..complete {
             self.rounds.pop_front();

@@ -326,7 +326,8 @@ mod tests {
         f.parts.extend(blanks(1));
         f.leader.read_indexes_mut().entry_proposed(2);
         f.ask(3, 1, true);
-        let (indexes, raft) = (f.leader.read_indexes(), f.parts.replica.raft());
+        let indexes = f.leader.read_indexes();
+        let raft = f.parts.replica.raft();
         assert!(indexes.awaits_entry(raft) && !indexes.is_entry_due(raft));
     }
 }
