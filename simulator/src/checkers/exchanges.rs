@@ -85,8 +85,10 @@ impl Exchanges {
     }
 }
 
-/// Returns a number that changes when a node fetches, stores, commits or executes anything new, or
-/// gives up fetching a body. Giving up counts because a leader may do so for one forwarded request
+/// Returns a number that changes when a node fetches, stores, commits or executes anything new,
+/// accepts a direct read, or gives up fetching a body.
+///
+/// Giving up counts because a leader may do so for one forwarded request
 /// id after another.
 fn progress(node: &Node) -> u64 {
     let (consensus, counters) = (node.consensus(), node.counters());
@@ -94,6 +96,7 @@ fn progress(node: &Node) -> u64 {
         + consensus.commit()
         + node.applied()
         + counters.snapshot_chunks_received
+        + counters.direct_reads_received
         + counters.bodies_fetched
         + counters.bodies_of_forward_ids_given_up
 }

@@ -139,8 +139,7 @@ impl<'a> SteadyStateCheck<'a> {
         }
         let before = elections(world);
         let start = (Meter::start(world), self.workload.operations.len(), setbacks(world, self.is_healthy));
-        // Nodes retransmit no query for a read index. So the check's reads release those that
-        // still wait.
+        // The check's reads release any that still wait for a read index.
         let has_earlier_work = holds_direct_reads(world);
         // In mode `raft` a sessionless client does not find the leader, because it never sends
         // again.

@@ -161,7 +161,10 @@ impl Overload {
         }
         (world.node.mode, world.aggregators) = (mode, options.cluster.aggregators().min(1));
         (world.node.durable, world.disk) = (options.disks.is_durable(), options.disks.speed.unwrap_or_default());
-        (world.client.timeout, world.client.direct_reads) = (CALL_TIMEOUT, options.clients.direct_reads);
+        world.client.timeout = CALL_TIMEOUT;
+        // As in the shipped clients. In mode `raft` only the leader would execute the single reads of a
+        // light load, and a third of the peak of three nodes is all that it can do.
+        world.client.direct_reads = options.clients.direct_reads && mode != Mode::Raft;
         if options.clients.bundles.is_some() {
             world.client.bundle_max = BUNDLE_MAX.into();
         }

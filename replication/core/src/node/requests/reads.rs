@@ -5,8 +5,8 @@
 //! leader asks itself in the same way.
 //!
 //! A follower has one query in flight, and reads that arrive meanwhile share the next one. So the
-//! cost per read falls with their number. Nothing here is retransmitted: if a message is lost, the
-//! client sends the read to all nodes after a timeout, and it goes through the log like a write.
+//! cost per read falls with their number. If a message is lost, the next query covers the
+//! earlier reads too. Usually their clients have sent them through the log by then.
 //!
 //! Only entries advance the log time. If a read turns out to depend on the time, the applier returns
 //! it unanswered, and the next query asks for a new entry.
@@ -31,6 +31,10 @@ use crate::node::output::status::Queue;
 /// Time after which an unanswered query no longer delays the next one.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(2);
 
+/// Time after which a node asks again without new reads. Otherwise the reads of a lost query could fill
+/// all slots, and so keep out the new reads that would cause the next query.
+const REPEAT_AFTER: Duration = Duration::from_millis(25);
+
 /// Limit on the total execution time of a node's direct reads. No log entries are applied while
 /// these reads run, so a longer time would make the service appear to hang.
 pub(crate) const WORK_MAX: Duration = Duration::from_millis(100);
@@ -44,6 +48,8 @@ pub(crate) struct Reads {
     /// Whether a read in `fresh` needs a new entry.
     needs_entry: bool,
     asked: VecDeque<Asked>,
+    /// Whether the last query has been unanswered for [`REPEAT_AFTER`].
+    is_repeat_due: bool,
     indexed: Vec<Indexed>,
     /// The reads that the applier has, in the order of their numbers.
     dispatched: VecDeque<Dispatched>,
@@ -91,6 +97,7 @@ impl Reads {
             fresh: Vec::new(),
             needs_entry: false,
             asked: VecDeque::new(),
+            is_repeat_due: false,
             indexed: Vec::new(),
             dispatched: VecDeque::new(),
             counts: Shares::default(),
@@ -171,16 +178,18 @@ impl Reads {
         self.needs_entry |= self.add(read, usize::MAX, out);
     }
 
-    /// Drops the reads that have waited too long. Their clients have sent them to all nodes by now.
+    /// Drops the reads that have waited too long, and notices a lost query.
     pub(crate) fn tick(&mut self, now: Instant) {
         if self.counts.total() > 0 {
             self.expire(now - self.config.timing.order_age_max);
         }
+        self.is_repeat_due = self.asked.back().is_some_and(|last| now.since(last.since) >= REPEAT_AFTER);
     }
 
     /// Drops all reads that the applier has not been given.
     pub(crate) fn discard_waiting(&mut self) {
         self.expire(Instant::FAR_FUTURE);
+        self.is_repeat_due = false;
     }
 
     fn expire(&mut self, oldest: Instant) {
@@ -195,10 +204,13 @@ impl Reads {
 
         self.fresh.retain(&mut is_young);
         self.needs_entry &= !self.fresh.is_empty();
-        self.asked.retain_mut(|asked| {
+        for asked in &mut self.asked {
             asked.reads.retain(&mut is_young);
-            !asked.reads.is_empty()
-        });
+        }
+        // A query without reads of its own still asks for the earlier ones.
+        while self.asked.front().is_some_and(|asked| asked.reads.is_empty()) {
+            self.asked.pop_front();
+        }
         self.indexed.retain_mut(|indexed| {
             indexed.reads.retain(&mut is_young);
             !indexed.reads.is_empty()
@@ -225,12 +237,18 @@ impl Reads {
 
 /// Queries for a read index.
 impl Reads {
-    /// Starts a query for the new reads, if there are any. The caller passes it to the leader.
+    #[inline]
+    fn needs_query(&self) -> bool {
+        !self.fresh.is_empty() || self.is_repeat_due
+    }
+
+    /// Starts a query, if any read needs one. The caller passes it to the leader.
     #[inline]
     pub(crate) fn start_query(&mut self, cx: &mut Context<'_>) -> Option<ReadQuery> {
-        if self.fresh.is_empty() {
+        if !self.needs_query() {
             return None;
         }
+        self.is_repeat_due = false;
 
         // The reply will answer the earlier queries too.
         let needs_entry = std::mem::take(&mut self.needs_entry);
@@ -245,7 +263,7 @@ impl Reads {
     /// When this follower sends its next query, if nothing else happens.
     #[inline]
     pub(crate) fn next_query(&self, now: Instant, raft: &Consensus) -> Option<Instant> {
-        if self.fresh.is_empty() || raft.other_leader().is_none() {
+        if !self.needs_query() || raft.other_leader().is_none() {
             return None;
         }
         Some(self.asked.back().map_or(now, |last| last.since + QUERY_TIMEOUT))
@@ -259,7 +277,7 @@ impl Reads {
     /// Whether a round or a read waits for [`Self::send_to_leader`].
     #[inline]
     pub(crate) fn has_work_for_leader(&self) -> bool {
-        self.unconfirmed_round.is_some() || !self.fresh.is_empty()
+        self.unconfirmed_round.is_some() || self.needs_query()
     }
 
     /// Sends this follower's confirmation and query, if either is due.
@@ -481,6 +499,21 @@ mod tests {
 
         f.reads.send_to_leader(Some(StaleStore::Superseded { by: member(1).node() }), context!(f.parts, START));
         assert!(f.parts.sent().is_empty() && !f.reads.has_work_for_leader());
+    }
+
+    #[test]
+    fn a_lost_query_is_repeated_although_its_reads_leave_no_slot_for_a_new_one() {
+        let mut f = Fixture::new();
+        (0..4).for_each(|_| f.admit(START));
+        f.ask(START);
+
+        let repeated = [24, 25, 49, 50].map(|millis| {
+            f.reads.tick(at(millis));
+            f.ask(at(millis)).map(|query| query.number)
+        });
+        assert_eq!(repeated, [None, Some(2), None, Some(3)]);
+        f.answer(3, 1);
+        assert_eq!(f.dispatch(1).len(), 4);
     }
 
     #[test]

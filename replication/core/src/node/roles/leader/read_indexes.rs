@@ -300,7 +300,7 @@ mod tests {
         let mut f = Fixture::new();
         f.ask(1, 1, false);
         f.advance(START);
-        assert_eq!(f.leader.read_indexes().next_round(), None, "a round is never retransmitted");
+        assert_eq!(f.leader.read_indexes().next_round(), None, "only a new query causes a round");
 
         f.ask(1, 2, false);
         assert_eq!(f.leader.read_indexes().next_round(), Some(at(2)));
