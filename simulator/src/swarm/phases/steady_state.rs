@@ -187,7 +187,11 @@ impl<'a> SteadyStateCheck<'a> {
         for operation in operations.iter().filter(|operation| self.needs_forward_ids(operation)) {
             meter.allow_forward_ids(lengths(operation));
         }
-        let operations: Vec<_> = operations.iter().map(lengths).collect();
+        let mut operations: Vec<_> = operations.iter().map(lengths).collect();
+        // Each node answers a read that a client sends to all of them with this policy.
+        if world.config().client.policy == Some(Policy::Fixed) {
+            operations = operations.repeat(self.options.cluster.nodes.into());
+        }
         if let Err(violation) = meter.check(world, "a healthy cluster", &operations, false) {
             world.report(violation);
         }

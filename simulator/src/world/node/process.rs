@@ -381,7 +381,7 @@ impl Process {
             Work::Snapshot(_) if self.applier.halted().is_some() => {
                 self.node.handle_snapshot_store(now, SnapshotStoreEvent::NotSaved(None));
             }
-            Work::LocalRead { .. } if self.applier.halted().is_some() => {
+            Work::Query(_) | Work::LocalRead { .. } if self.applier.halted().is_some() => {
                 self.applier.handle(work, &mut |_, _| ()).expect("a halted applier executes nothing");
                 self.finish_local_reads(now, drained);
             }

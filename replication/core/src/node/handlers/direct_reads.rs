@@ -105,6 +105,10 @@ pub(super) fn handle_ack(parts: &mut Parts, from: MemberId, term: Term, ack: &Re
         leader.handle_read_query(from, process, query, cx);
     }
     parts.is_unsettled |= leader.read_indexes().has_queries();
+    // The first message of a follower tells its boot id, which the aggregator's setup waits for.
+    if leader.followers().get(from).is_none_or(|follower| follower.heard().is_none()) {
+        parts.unsettle();
+    }
     parts.election.note_packet(parts.now, from, &mut parts.replica);
 }
 
