@@ -27,6 +27,9 @@ pub enum ArchiveError {
     /// A file has the format of another release.
     #[error("another release of HovercRaft wrote {}; use that release", .0.display())]
     Format(PathBuf),
+    /// A backup is of a restored cluster that has not chosen its id yet.
+    #[error("the restored cluster has no id yet; take the backup again once it has a leader")]
+    ClusterWithoutId,
     /// A segment has no valid signature.
     #[error(
         "{} is not signed with this key; name the key file that the cluster had at the time with --key. If nobody \

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use hovercraft_core::UnixTime;
 use hovercraft_core::file_system::Files;
-use hovercraft_core::node::service_of_snapshot;
+use hovercraft_core::node::{cluster_of_snapshot, service_of_snapshot};
 use hovercraft_core::snapshot::{SnapshotInfo, SnapshotStore as _};
 use hovercraft_core::storage::{StorageError, io_error_at};
 use hovercraft_storage::backups::Backup;
@@ -78,6 +78,24 @@ impl Staging {
 
         remove_file(files, &self.path)?;
         Ok(Backup::open(files, &self.destination.join(snapshot))?)
+    }
+
+    /// Like [`publish`](Self::publish), for a base of an archive.
+    ///
+    /// # Errors
+    /// Also if the snapshot is the one that a cluster was restored from. It has only half of the new
+    /// cluster's id, so no entries would follow it, and pruning would take it for the current cluster.
+    pub fn publish_base(
+        mut self,
+        info: &SnapshotInfo,
+        now: UnixTime,
+        signer: &dyn Signer,
+    ) -> Result<Backup, ArchiveError> {
+        let cluster = self.store.open(info.id)?.and_then(|opened| cluster_of_snapshot(&opened.meta));
+        if cluster.is_some_and(|cluster| !cluster.is_complete()) {
+            return Err(ArchiveError::ClusterWithoutId);
+        }
+        self.publish(info, now, signer)
     }
 
     fn move_out(&self, name: &str) -> Result<(), StorageError> {

@@ -131,7 +131,7 @@ impl Fixture {
 
         let mut staging = Staging::open(&self.files(), DIRECTORY.as_ref())?;
         let info = staging.store().put(index, 1, &meta.emit(), Box::new(state.freeze()))?;
-        Ok(staging.publish(&info, time_of(index), signer)?.path)
+        Ok(staging.publish_base(&info, time_of(index), signer)?.path)
     }
 
     fn base(&self, index: LogIndex) -> PathBuf {
@@ -469,4 +469,14 @@ proptest! {
             _ = fixture.replay_with(target, &Unsigned);
         }
     }
+}
+
+#[test]
+fn the_snapshot_that_a_cluster_was_restored_from_is_no_base() {
+    let mut fixture = Fixture::new();
+    fixture.cluster = ClusterId::of_origin(7);
+    fixture.write_log();
+
+    assert!(matches!(fixture.try_base(5, &Unsigned), Err(ArchiveError::ClusterWithoutId)));
+    assert!(Archive::list(&fixture.files(), DIRECTORY.as_ref()).unwrap().history(fixture.cluster).is_none());
 }

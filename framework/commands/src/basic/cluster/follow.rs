@@ -150,7 +150,7 @@ impl Bases {
             BackupError::Storage(error) => Failure::new(error.detail()),
             error => Failure::new(error),
         })?;
-        staging.publish(&copied.info, archive::now(), &CurrentKeys(self.config.key_source())).map_err(Failure::new)
+        staging.publish_base(&copied.info, archive::now(), &CurrentKeys(self.config.key_source())).map_err(Failure::new)
     }
 
     fn prune(&self, cluster: Option<ClusterId>) {

@@ -7,7 +7,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use hovercraft_admin::operator::{BackupError, Operator, OperatorError};
-use hovercraft_archive::{Archive, Archiver, ArchiverConfig, ArchiverError, Staging, Status, Unsigned};
+use hovercraft_archive::{Archive, ArchiveError, Archiver, ArchiverConfig, ArchiverError, Staging, Status, Unsigned};
 use hovercraft_core::file_system::Files;
 use hovercraft_core::snapshot::SnapshotInfo;
 use hovercraft_core::{ClusterId, UnixTime};
@@ -120,7 +120,10 @@ impl Process {
         let events = &mut self.shared.borrow_mut().events;
         let now = world.true_time_of_day();
         let published = match copied {
-            Ok((staging, info)) => staging.publish(&info, now, &Unsigned).map_err(|error| error.to_string()),
+            Ok((staging, info)) => match staging.publish_base(&info, now, &Unsigned) {
+                Err(ArchiveError::ClusterWithoutId) => return None,
+                published => published.map_err(|error| error.to_string()),
+            },
             Err(BackupError::Storage(error)) => Err(error.detail()),
             // A restore or a recovery has replaced the cluster.
             Err(BackupError::Operator(OperatorError::OtherCluster { .. } | OperatorError::TwoClusters { .. })) => {
