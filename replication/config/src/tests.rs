@@ -494,3 +494,10 @@ fn the_default_limits_fit_into_256_mib_and_larger_ones_cause_a_warning() {
     assert!(warning.contains("has 256 MiB of memory, but may need 280 MiB"), "{warning}");
     assert_eq!(config.limits.memory_warning(&settings, false), None, "without tables their shares are free");
 }
+
+#[test]
+fn a_flag_that_is_on_by_default_is_written_when_it_is_off() {
+    let mut config = ClusterConfig::local(3, &LocalPorts::default());
+    config.client.direct_reads = false;
+    assert!(!ClusterConfig::parse(&config.to_toml()).unwrap().client.direct_reads);
+}

@@ -205,8 +205,10 @@ impl Section {
         let mut lines = String::new();
         for field in &self.fields {
             let (name, value) = (field.name, self.value(field, file));
-            let is_set =
-                |value: &&Value| value.as_bool() != Some(false) && !value.as_array().is_some_and(Vec::is_empty);
+            let is_on_by_default = self.value(field, defaults).and_then(Value::as_bool) == Some(true);
+            let is_set = |value: &&Value| {
+                (value.as_bool() != Some(false) || is_on_by_default) && !value.as_array().is_some_and(Vec::is_empty)
+            };
             let is_explained = field.is_common && self.index.is_none_or(|index| index == 0);
             if is_explained {
                 lines.extend(field.help.iter().map(|line| format!("#{line}\n")));
