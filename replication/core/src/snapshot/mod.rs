@@ -223,7 +223,7 @@ pub trait SnapshotStore: Send {
     /// See the trait.
     fn remove(&mut self, id: u64) -> Result<(), StorageError>;
 
-    /// Removes all snapshots with an index below `index`.
+    /// Removes all snapshots with an index below `index`, and those too damaged to have one.
     ///
     /// # Errors
     /// See the trait.

@@ -44,8 +44,8 @@ pub struct FileSnapshotStore {
     safety: Safety,
     /// The complete snapshots, ordered by index.
     kept: Vec<SnapshotInfo>,
-    /// Names of snapshot files with a damaged name, header or trailer. They are removed when the
-    /// next snapshot is stored.
+    /// Names of snapshot files with a damaged name, header or trailer. They are removed once the
+    /// node has another state: when it stores a snapshot, or starts from a saved state.
     damaged: Vec<String>,
     /// The snapshot that was read last, with its open file.
     reading: Option<(SnapshotInfo, Box<dyn File>)>,
@@ -64,8 +64,9 @@ struct Receiving {
 
 impl FileSnapshotStore {
     /// Opens the snapshot store in `path`, or creates one. The caller ensures that no other process
-    /// uses it. A file with a damaged name, header or trailer is logged and left out, and the next
-    /// snapshot removes it. Chunks are checked only when they are read.
+    /// uses it. A file with a damaged name, header or trailer is logged and left out, until the
+    /// next snapshot or [`remove_before`](SnapshotStore::remove_before) removes it. Chunks are checked
+    /// only when they are read.
     ///
     /// # Errors
     /// [`StorageError::Version`] if a newer version has written a snapshot, otherwise the error from
@@ -207,16 +208,18 @@ impl FileSnapshotStore {
         self.sync_directory().inspect_err(|_| {
             _ = self.discard(&file_name(&info));
         })?;
-        for name in std::mem::take(&mut self.damaged)
-            .into_iter()
-            .filter(|name| !guard!("snapshot-file-replaces-damaged", *name == file_name(&info)))
-        {
-            // After a failure, the next process tries again.
-            _ = self.discard(&name);
-        }
+        self.damaged.retain(|name| !guard!("snapshot-file-replaces-damaged", *name == file_name(&info)));
+        self.remove_damaged();
         self.kept.push(info);
         self.kept.sort_by_key(|info| (info.index, info.id));
         Ok(())
+    }
+
+    fn remove_damaged(&mut self) {
+        for name in std::mem::take(&mut self.damaged) {
+            // After a failure, the next process tries again.
+            _ = self.discard(&name);
+        }
     }
 
     fn sync_directory(&self) -> Result<(), StorageError> {
@@ -452,6 +455,7 @@ impl SnapshotStore for FileSnapshotStore {
         while let Some(info) = self.kept.first().copied().filter(|info| info.index < index) {
             self.remove_kept(info)?;
         }
+        self.remove_damaged();
         Ok(())
     }
 }

@@ -132,10 +132,12 @@ impl Snapshots {
         self.wal = wal;
     }
 
-    /// Removes the snapshots that precede the state from which the node has started.
+    /// Removes the snapshots that the state from which the node has started supersedes.
     pub(super) fn remove_leftovers(&mut self, started_from: SnapshotInfo, out: &mut Outbox) {
+        // A checkpoint also supersedes a snapshot of its own index.
+        let first_needed = started_from.index + LogIndex::from(started_from.is_checkpoint());
         let exported = self.export.map_or(LogIndex::MAX, |export| export.index);
-        self.catalog.remove_before(started_from.index.min(exported), out);
+        self.catalog.remove_before(first_needed.min(exported), out);
     }
 
     /// The states that others can fetch, sorted by index.

@@ -85,6 +85,16 @@ fn the_end_of_a_repair_keeps_the_view_for_another_node() {
     assert_eq!(store_work(&mut parts, START), [SnapshotStoreWork::RemoveBefore(3)]);
 }
 
+/// Seed 18442243912744855613: no process listed the file, so none ever removed it.
+#[test]
+fn a_start_from_a_checkpoint_removes_the_snapshot_of_the_same_index() {
+    let mut parts = executed(0);
+    parts.snapshots = Snapshots::new(START, &parts.config, Some(CHECKPOINT));
+
+    parts.snapshots.remove_leftovers(CHECKPOINT, &mut parts.out);
+    assert_eq!(store_work(&mut parts, START), [SnapshotStoreWork::RemoveBefore(CHECKPOINT.index + 1)]);
+}
+
 #[test]
 fn a_peer_is_promised_a_snapshot_only_of_committed_entries() {
     for (min, soon) in [(2, true), (3, false)] {

@@ -93,6 +93,19 @@ fn a_snapshot_with_the_name_of_a_damaged_file_is_not_removed() {
     assert_eq!(read_all(&directory), Ok(vec![(7, state(20))]));
 }
 
+/// A service with tables saves checkpoints, so no later snapshot would remove the file.
+#[test]
+fn a_start_from_another_state_removes_an_unidentifiable_file() {
+    let directory = TestSnapshotStore::new();
+    let info = directory.open().put(7, 3, b"meta", Box::new(state(20))).unwrap();
+    directory.file(&info).write("damaged");
+
+    let mut snapshot_store = directory.open();
+    assert_eq!(directory.count_files(), 1);
+    snapshot_store.remove_before(5).unwrap();
+    assert_eq!(directory.count_files(), 0);
+}
+
 #[test]
 fn a_new_backup_removes_no_file_of_the_operator() {
     let directory = TestSnapshotStore::new();
