@@ -31,8 +31,8 @@ pub(crate) struct Made {
     pub(crate) next_timer: Option<(Instant, u64)>,
     /// Whether the call has changed a parallel service.
     pub(crate) has_partitions: bool,
-    /// Whether the call is a read that has asked for the time.
-    pub(crate) used_time: bool,
+    /// For a read that depends on the time, the log time at which its reply expires.
+    pub(crate) expiry: Option<Instant>,
 }
 
 /// One call of the service.

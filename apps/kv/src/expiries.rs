@@ -52,8 +52,8 @@ impl Expiries {
 
     /// Whether the write that has just added a deadline should remove a batch. The queue cannot grow
     /// without passing such a length, so no counter is needed.
-    pub(super) fn is_batch_owed(&self, now: Instant) -> bool {
-        self.may_be_overdue(now) && self.queue.len().is_multiple_of(DEADLINES_PER_BATCH)
+    pub(super) fn is_batch_owed(&self, context: &QueryContext) -> bool {
+        self.may_be_overdue(context) && self.queue.len().is_multiple_of(DEADLINES_PER_BATCH)
     }
 
     /// Forgets the deadline of a key.
@@ -79,18 +79,16 @@ impl Expiries {
     }
 
     /// Whether `key` has expired, but the expiry timer has not removed it yet.
-    ///
-    /// It asks for the time only if the key has a deadline, because that costs a read a log entry.
     #[inline]
     pub(super) fn is_overdue(&self, key: &[u8], context: &QueryContext) -> bool {
-        let has_passed = |deadline: Bytes| deadline[..] <= context.now().as_nanos().to_be_bytes()[..];
-        !self.deadlines.is_empty() && self.deadlines.get(key).is_some_and(has_passed)
+        let has_passed = |deadline: Bytes| context.has_passed(Instant::from_nanos(deadline_in(&deadline)));
+        self.may_be_overdue(context) && self.deadlines.get(key).is_some_and(has_passed)
     }
 
     /// Whether any deadline may have passed.
     #[inline]
-    pub(super) fn may_be_overdue(&self, now: Instant) -> bool {
-        !self.deadlines.is_empty() && self.earliest <= now.as_nanos()
+    pub(super) fn may_be_overdue(&self, context: &QueryContext) -> bool {
+        !self.deadlines.is_empty() && context.has_passed(Instant::from_nanos(self.earliest))
     }
 
     /// Removes and returns the next batch of expired keys, and sets the timer for the one after it.
@@ -99,7 +97,7 @@ impl Expiries {
         let mut due = Vec::new();
         let mut next = None;
         for (entry, _) in self.queue.range(&self.earliest.to_be_bytes()[..]..) {
-            let deadline = u64::from_be_bytes(*entry.first_chunk().expect("each entry starts with its deadline"));
+            let deadline = deadline_in(&entry);
             if deadline > now.as_nanos() || due.len() == BATCH_MAX {
                 next = Some(deadline);
                 break;
@@ -117,7 +115,7 @@ impl Expiries {
 
         if let Some(deadline) = next {
             self.earliest = deadline;
-            let pause = if self.may_be_overdue(now) { BATCH_PAUSE } else { COLLECTED_FOR };
+            let pause = if self.may_be_overdue(context) { BATCH_PAUSE } else { COLLECTED_FOR };
             set_timer(Instant::from_nanos(deadline).max(now + pause), context);
         }
         batch
@@ -143,6 +141,10 @@ impl Expiries {
     pub(super) fn hash(&self) -> u64 {
         self.queue.state_hash()
     }
+}
+
+fn deadline_in(entry: &[u8]) -> u64 {
+    u64::from_be_bytes(*entry.first_chunk().expect("each entry starts with its deadline"))
 }
 
 fn set_timer(at: Instant, context: &mut Context<'_>) {

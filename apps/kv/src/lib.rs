@@ -70,7 +70,7 @@ impl Partition {
                 self.set(key, value, context);
                 self.expiries.remove(key, context);
                 self.expiries.insert(key, context.now() + ttl, context);
-                if self.expiries.is_batch_owed(context.now()) {
+                if self.expiries.is_batch_owed(context) {
                     self.remove_expired(context);
                 }
                 Response::Stored
@@ -222,7 +222,7 @@ impl StateMachine for Partition {
     }
 
     fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply) {
-        if self.expiries.may_be_overdue(context.now())
+        if self.expiries.may_be_overdue(context)
             && let Some(key) = Request::key_in(request).filter(|key| self.expiries.is_overdue(key, context))
         {
             self.expiries.remove(key, context);

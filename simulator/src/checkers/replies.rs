@@ -172,7 +172,8 @@ impl Replies {
         invariant!(is_admitted, "a direct read needs an open session of its key that keeps no reply to it");
         let made = call_of(request, Some(Action::Read(body.clone())), calls, applier)?;
         if let Some(time) = *leader_time {
-            invariant!(!made.is_some_and(|made| made.used_time), "a read that asks for the time waits for a new entry");
+            let is_stale = made.and_then(|made| made.expiry).is_some_and(|expiry| expiry <= time);
+            invariant!(!is_stale, "a read whose reply depends on a time that has passed waits for a new entry");
             let is_due = applier.timers().iter().next().is_some_and(|(at, _)| at <= time);
             invariant!(!is_due, "a direct read waits for the timers that were due before it");
         }

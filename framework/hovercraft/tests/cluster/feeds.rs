@@ -6,13 +6,13 @@ use std::task::Poll;
 use std::time::Duration;
 
 use hovercraft::client::ClientOptions;
-use hovercraft::config::FanOut;
+use hovercraft::config::{Durability, FanOut};
 use hovercraft::feed::{AsyncConsumer, Batch, Consumer, Cursor, FeedError, Page, Start};
 use hovercraft::{AsyncClient, Class, Client, Context, Feed, QueryContext, Service};
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Builder;
 
-use crate::harness::{Cluster, GUARD};
+use crate::harness::{Cluster, GUARD, counter};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(1);
 
@@ -192,4 +192,34 @@ fn a_stream_loses_nothing_if_its_futures_are_dropped() {
         }
         assert_eq!(seen, Vec::from_iter(1..=600));
     });
+}
+
+#[test]
+fn polling_consumers_do_not_sync_the_disks() {
+    const POLLS: u64 = 400;
+    let configure = |config: &mut hovercraft::ClusterConfig| {
+        config.fan_out = FanOut::Unicast;
+        config.durability = Some(Durability::Sync);
+        config.data_dir.clone_from(&config.runtime_dir);
+    };
+    let cluster = Cluster::with_service(3, configure, Numbers::default);
+    let total = |name| cluster.statuses().iter().map(|status| counter(status, name)).sum::<u64>();
+    let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    let _context = runtime.enter();
+
+    let mut iterator = consumer(&cluster, Start::After(Cursor::default()));
+    let iterating = std::thread::spawn(move || iterator.next());
+    let shared = AsyncClient::<Numbers>::connect(&cluster.options()).unwrap();
+    let mut stream = AsyncConsumer::new(shared, Start::Outbox, Request::Events, page).poll_interval(POLL_INTERVAL);
+    let streaming = runtime.spawn(async move { stream.next().await });
+
+    cluster.until(|| total("applier.reads_executed") >= POLLS);
+    // Sessions and retransmissions need entries. With one for each poll, a node would sync 400 times.
+    let syncs = total("node.batches_persisted") / 3;
+    let polls = total("applier.reads_executed");
+    assert!(syncs < polls / 4, "{syncs} syncs on each node for {polls} polls");
+
+    client(&cluster).call(&Request::Push(1)).unwrap();
+    assert_eq!(numbers(&iterating.join().unwrap().unwrap().unwrap()), [1]);
+    assert_eq!(numbers(&runtime.block_on(streaming).unwrap().unwrap().unwrap()), [1]);
 }

@@ -32,9 +32,10 @@ impl DirectRead {
         self.leader_time.is_some_and(|time| due <= time) && !mutated!(ReadOvertakesTimer)
     }
 
-    /// Whether the read must wait for a new entry if the service asks for the time.
-    pub(super) fn has_stale_time(&self) -> bool {
-        self.leader_time.is_some() && !mutated!(ReadSeesStaleTime)
+    /// Whether the read must wait for a new entry, because its reply had reached its
+    /// [expiry](crate::service::time_use::observe) before it.
+    pub(super) fn has_stale_reply(&self, expiry: Option<Instant>) -> bool {
+        expiry.is_some_and(|expiry| Some(expiry) <= self.leader_time) && !mutated!(ReadSeesStaleTime)
     }
 }
 

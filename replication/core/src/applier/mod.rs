@@ -756,9 +756,9 @@ impl Applier {
         let sessions = self.sessions();
         let context = self.replicated.context(self.replicated.number(), sessions.time(), sessions.caller(request));
         let reply = self.reply_writer.new_reply();
-        let ((), used_time) =
+        let ((), expiry) =
             time_use::observe(|| query(self.replicated.service(), (index, &context), body, reply, &mut self.counters));
-        if guard!("read-with-stale-time", used_time && read.has_stale_time()) {
+        if guard!("read-with-stale-time", read.has_stale_reply(expiry)) {
             return self.postpone(read.clone());
         }
 
@@ -895,6 +895,9 @@ impl Applier {
             Some(read) => _ = self.postpone(read),
             None => job.answer(&mut self.reply_writer, &mut self.counters, send),
         }
+        if job.is_direct_read() {
+            self.count(Effect::Queried);
+        }
         if let Some(reply) = job.local_reply() {
             self.local_replies.push(reply);
         }
@@ -907,10 +910,7 @@ impl Applier {
         let Retired { ticket, cost, work, translated, started } = self.scheduler.pop();
         let step = if started.is_some() { Step::Retired } else { Step::Executed(ticket, cost) };
         match work {
-            Work::Query(read) if started.is_some() => {
-                self.executed_reads.get_or_insert_default().last = read.number;
-                self.count(Effect::Queried);
-            }
+            Work::Query(read) if started.is_some() => self.executed_reads.get_or_insert_default().last = read.number,
             Work::LocalRead { .. } if started.is_some() => _ = self.count(Effect::ReadLocally),
             Work::Apply(operation) if self.health.is_sound() => {
                 self.execute(&operation, translated, started, send, &mut |_, _, _| true)?;

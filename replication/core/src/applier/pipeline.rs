@@ -74,7 +74,7 @@ impl Pipeline {
         replicated: &mut Replicated,
         health: &Health,
     ) {
-        let due = replicated.apply_report().due;
+        let due = replicated.next_due();
         let mut time = replicated.sessions().time();
         let mut earlier: Vec<Session> = Vec::new();
         let entries = upcoming.map_while(|work| if let Work::Apply(entry) = work { Some(entry) } else { None });

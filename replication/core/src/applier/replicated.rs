@@ -442,7 +442,7 @@ impl Replicated {
         if settings.timeline.begins_at(index) {
             guard!(
                 "callback-at-start-of-timeline",
-                self.apply_report().due <= self.sessions.time() || self.sessions.has_ended()
+                self.next_due() <= self.sessions.time() || self.sessions.has_ended()
             );
             self.begin_timeline(settings.timeline);
             self.seed = seed_of(settings);

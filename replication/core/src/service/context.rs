@@ -315,13 +315,34 @@ impl QueryContext {
     ///
     /// # Cost in a read
     /// Only log entries advance this time. A read that asks for it is therefore executed a second time,
-    /// after a new entry, which syncs the disks of a durable cluster. So ask only if the reply depends on
-    /// it, and on the thread that called `query`. The same holds for [`wall_clock`](Self::wall_clock) and
-    /// [`seed`](Self::seed).
+    /// after a new entry, which syncs the disks of a durable cluster. So prefer
+    /// [`has_passed`](Self::has_passed), and ask on the thread that called `query`. The same holds for
+    /// [`wall_clock`](Self::wall_clock) and [`seed`](Self::seed).
     #[inline]
     pub fn now(&self) -> Instant {
-        time_use::record();
+        time_use::expire_at(Instant::ZERO);
         self.now
+    }
+
+    /// Returns whether the [log time](Self::now) has reached `deadline`.
+    ///
+    /// Unlike a comparison with `now`, this costs a read a log entry only if the deadline has passed
+    /// since the last entry.
+    ///
+    /// ```
+    /// # use hovercraft_core::{Instant, QueryContext};
+    /// fn is_lease_valid(expiry: Instant, context: &QueryContext) -> bool {
+    ///     !context.has_passed(expiry)
+    /// }
+    /// ```
+    #[inline]
+    pub fn has_passed(&self, deadline: Instant) -> bool {
+        // The log time never goes backwards, so only the answer "not yet" can expire.
+        let has_passed = deadline <= self.now;
+        if !has_passed {
+            time_use::expire_at(deadline);
+        }
+        has_passed
     }
 
     /// Returns the wall-clock time on which the members have agreed. It never goes backwards along

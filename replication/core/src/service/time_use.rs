@@ -1,23 +1,28 @@
-//! Detects whether a query has asked for the time (protocol.md §5.8).
+//! Detects how the reply to a query depends on the time (protocol.md §5.8).
 //!
-//! A [`QueryContext`](super::QueryContext) is `Copy`, so the flag lives in the thread instead.
+//! A [`QueryContext`](super::QueryContext) is `Copy`, so the record lives in the thread instead.
 
 use std::cell::Cell;
 
+use r2p2::Instant;
+
 thread_local! {
-    static IS_USED: Cell<bool> = const { Cell::new(false) };
+    static EXPIRY: Cell<Option<Instant>> = const { Cell::new(None) };
 }
 
-/// Records that the running call of the service depends on the log time.
+/// Records that the running call of the service could have another result from the log time `at` on.
 #[inline]
-pub(super) fn record() {
-    IS_USED.set(true);
+pub(super) fn expire_at(at: Instant) {
+    EXPIRY.set(Some(EXPIRY.get().map_or(at, |earlier| earlier.min(at))));
 }
 
-/// Runs a call of the service. Returns its result, and whether it has asked for the time.
+/// Runs a call of the service. Returns its result, and the log time at which that result expires.
+///
+/// A result that does not depend on the time has no expiry. One that depends on the exact time expires
+/// at [`Instant::ZERO`].
 #[inline]
-pub fn observe<R>(call: impl FnOnce() -> R) -> (R, bool) {
-    IS_USED.set(false);
+pub fn observe<R>(call: impl FnOnce() -> R) -> (R, Option<Instant>) {
+    EXPIRY.set(None);
     let result = call();
-    (result, IS_USED.get())
+    (result, EXPIRY.get())
 }

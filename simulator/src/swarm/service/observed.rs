@@ -100,7 +100,7 @@ impl Observed {
         }
         let next_timer = context.effects().timers.iter().next();
         let has_partitions = self.machine.partitions().is_some();
-        self.made.get_mut().push(Made { call, done, next_timer, has_partitions, used_time: false });
+        self.made.get_mut().push(Made { call, done, next_timer, has_partitions, expiry: None });
     }
 
     /// Checks that a `Service` refuses only requests that the active version cannot decode, or
@@ -195,7 +195,7 @@ impl Machine for Observed {
         let Some(log) = &self.log else { return self.machine.query(request, context, reply) };
         let call = Call { action: Action::Read(request.clone()), context: *context, reply_max: reply.remaining() };
         let query = || reporting_panics(log, &call, || self.machine.query(request, context, reply));
-        let ((), used_time) = time_use::observe(query);
+        let ((), expiry) = time_use::observe(query);
         let done = Done { answer: CallResult::of(reply), messages: Vec::new() };
         self.check_refusal(log, &call, &done);
         self.made.borrow_mut().push(Made {
@@ -203,7 +203,7 @@ impl Machine for Observed {
             done: done.clone(),
             next_timer: None,
             has_partitions: false,
-            used_time,
+            expiry,
         });
         lock(log).read(&self.progress, call, done);
     }

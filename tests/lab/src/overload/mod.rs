@@ -89,7 +89,9 @@ impl Setup {
     #[must_use]
     pub fn as_shipped(mut self) -> Self {
         let client = &mut self.world.client;
-        (client.bundle_max, client.direct_reads, client.single_reads_to_group) = (BUNDLE_MAX.into(), true, true);
+        client.bundle_max = BUNDLE_MAX.into();
+        client.direct_reads = true;
+        client.single_reads_to_group = true;
         self
     }
 

@@ -4,6 +4,7 @@ use std::fmt;
 use std::time::Duration;
 
 use bytes::Bytes;
+use r2p2::Instant;
 
 use crate::applier::failure::{Cause, Panic};
 use crate::applier::replicated::Replicated;
@@ -31,8 +32,8 @@ pub struct Job {
     effects: Effects,
     /// Message of the service's panic.
     panic: Option<String>,
-    /// Whether the service has asked for the time.
-    used_time: bool,
+    /// The log time at which the reply expires, if it depends on the time.
+    expiry: Option<Instant>,
     /// Bytes of changes that the request has added to tables.
     table_growth: u64,
     /// Counts the tables that a write changes. `None` for a read.
@@ -72,7 +73,7 @@ impl Job {
                 reply: Reply::new(reply_max),
                 effects,
                 panic,
-                used_time: false,
+                expiry: None,
                 table_growth: 0,
                 meter: None,
             });
@@ -90,7 +91,7 @@ impl Job {
         let _metered = self.meter.as_ref().map(Meter::enter);
         let growth = scope::growth();
         let execute = || catch(|| loan.execute(class, &mut context, &self.task.body, &mut self.reply)).err();
-        (self.panic, self.used_time) = time_use::observe(execute);
+        (self.panic, self.expiry) = time_use::observe(execute);
         self.table_growth = scope::growth() - growth;
         if class == Class::Read {
             // Freeing a view may take long, so the worker does it.
@@ -142,7 +143,12 @@ impl Job {
 
     /// Returns the request if it is a direct read that has seen a stale time, and so must get no reply.
     pub(in crate::applier) fn take_postponed(&mut self) -> Option<DirectRead> {
-        self.task.direct_read.take_if(|read| self.used_time && read.has_stale_time())
+        self.task.direct_read.take_if(|read| read.has_stale_reply(self.expiry))
+    }
+
+    /// Whether this is a direct read, and has not been [postponed](Self::take_postponed).
+    pub(in crate::applier) fn is_direct_read(&self) -> bool {
+        self.task.direct_read.is_some()
     }
 
     /// Sends the reply to this job's executed request, if this node was chosen to answer the

@@ -104,8 +104,7 @@ pub(crate) fn settle(parts: &mut Parts) -> bool {
         let limit = parts.snapshots.update_execution_limit(parts.execution.applied());
         parts.execution.dispatch(limit, parts.snapshots.restorable(), &mut parts.bodies, cx);
     }
-    let reads =
-        if parts.execution.is_verified() { parts.reads.dispatch(parts.execution.dispatched(), cx.out) } else { 0 };
+    let reads = parts.reads.dispatch(parts.execution.dispatched(), cx.out);
     parts.execution.end_round(cx.now, reads);
     parts.snapshots.advance(&parts.execution, &parts.bodies, cx);
     persist(parts);

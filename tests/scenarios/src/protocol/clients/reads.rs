@@ -5,6 +5,7 @@ use hovercraft_core::service::BoxError;
 use hovercraft_core::{Class, Context, QueryContext, Reply, StateMachine};
 use lab::Scenario;
 use lab::scenario::{Rule, Setup};
+use r2p2::Instant;
 use r2p2::client::Outcome;
 use simulator::registers::Request::{Get, Set};
 use simulator::registers::decode_reply;
@@ -133,8 +134,10 @@ fn a_confirmation_does_not_wait_for_the_disk() {
     assert_eq!(s.counters(leader).reads_ordered_again, 0);
 }
 
-/// A service with one timer. A read of `time` returns the log time, and any other read whether the timer
-/// has fired.
+const DEADLINE: Instant = Instant::from_nanos(2_000_000_000);
+
+/// A service with one timer. A read of `time` returns the log time, one of `deadline` whether [`DEADLINE`]
+/// has passed, and any other read whether the timer has fired.
 #[derive(Default)]
 struct Alarm {
     has_rung: bool,
@@ -150,7 +153,11 @@ impl StateMachine for Alarm {
     }
 
     fn query(&self, request: &Bytes, context: &QueryContext, reply: &mut Reply) {
-        let value = if request == "time" { context.now().as_nanos() } else { self.has_rung.into() };
+        let value = match &request[..] {
+            b"time" => context.now().as_nanos(),
+            b"deadline" => context.has_passed(DEADLINE).into(),
+            _ => self.has_rung.into(),
+        };
         reply.write(&value.to_be_bytes());
     }
 
@@ -190,6 +197,21 @@ fn a_read_that_asks_for_the_time_gets_a_new_entry_without_a_retransmission() {
         assert_eq!(s.total(|counters| counters.direct_reads_postponed), 11);
         assert_eq!(World::client(&s, 1).counters().timeouts, timeouts);
     }
+}
+
+#[test]
+fn a_deadline_costs_one_entry_when_it_passes_and_none_before_or_after() {
+    let mut s = durable(3).of(Alarm::default);
+    let leader = s.elect();
+    let mut now = Instant::from_nanos(read_alarm(&mut s, "time"));
+    let postponed = s.counters(leader).direct_reads_postponed;
+
+    for _ in 0..10 {
+        s.run_for(330 * MS);
+        now = now + 330 * MS;
+        assert_eq!(read_alarm(&mut s, "deadline") == 1, now >= DEADLINE, "at {now:?}");
+    }
+    assert_eq!(s.counters(leader).direct_reads_postponed, postponed + 1);
 }
 
 /// The leader proposes a tick entry only for timers that it knows, and it has not executed this one.

@@ -150,6 +150,36 @@ fn a_halted_replica_answers_again_after_the_entry_is_skipped() {
     assert_eq!(read(&mut s, node), Ok(1));
 }
 
+/// Only the applier's report frees the slot of a direct read, and a halted applier executes none.
+#[test]
+fn a_halted_replica_keeps_no_slot_of_a_direct_read() {
+    let setup = Scenario::cluster(1).clients(2).with(|config| {
+        config.may_halt = true;
+        config.client.direct_reads = true;
+        config.node.limits.direct_reads_max = 4;
+    });
+    let mut s = setup.of(Hooked::<Faulty>::default);
+    let [node] = s.cast();
+    s.client(0).value(Set(1, 10));
+    s.client(1).value(Get(1));
+
+    s.client(0).begin(POISON);
+    s.client(1).begin_many(4, Get(1));
+    s.until("the replica halts", |world| world.applier(node).unwrap().halted().is_some());
+    let index = s.applier(node).unwrap().halted().unwrap();
+    s.repeat("the entry is skipped", |world| {
+        world.cluster_mut().command(|node, now| node.skip_entry(now, index, 0)).map(Some)
+    });
+    s.client(0).end(1);
+    assert_eq!(s.client(1).values(4), [10; 4]);
+
+    s.run_for(SECOND);
+    let before = s.counters(node).direct_reads_received;
+    s.client(1).begin_many(4, Get(1));
+    assert_eq!(s.client(1).values(4), [10; 4]);
+    assert_eq!(s.counters(node).direct_reads_received, before + 4);
+}
+
 #[test]
 fn a_diverged_replica_answers_again_after_its_repair() {
     let mut s = Scenario::cluster(3).of(Hooked::<Faulty>::default);

@@ -9,7 +9,7 @@ use hovercraft_core::{GroupId, Incarnation, MemberId, Mode, NodeId};
 use lab::Scenario;
 use lab::scenario::Setup;
 use simulator::Party;
-use simulator::registers::Request::{Add, Set};
+use simulator::registers::Request::{Add, Get, Set};
 use simulator::world::{DiskConfig, aggregator_address, peer_address};
 
 use crate::common::{MS, US, begin_pair, call_pair, read_pairs_at_once};
@@ -41,6 +41,35 @@ fn until_armed(s: &mut Scenario, before: u64) {
 fn begin(s: &mut Scenario) {
     until_armed(s, 0);
     assert_eq!(call_pair(s, 0, Add(1, 1)), 1);
+}
+
+/// The aggregator ignores a follower until the leader has told it that follower's boot id.
+#[test]
+fn the_leader_arms_again_if_it_first_hears_of_a_follower_through_a_read() {
+    let setup = cluster(4).with(|config| {
+        config.spares = 1;
+        config.client.direct_reads = true;
+    });
+    let mut s = setup.registers();
+    let [_, leader, ..] = s.cast::<4>();
+    let unheard = 5;
+    let queries = s.hold("read_ack").from(unheard).to(leader);
+    let others = s.lose("*").from(unheard).to(leader);
+    admit(&mut s, unheard);
+    settle(&mut s);
+    lead(&mut s, leader);
+    begin(&mut s);
+    s.client(0).begin_many(40, Get(1));
+    s.client(0).values(40);
+    s.node_mut(unheard).pause();
+    s.run_for(100 * MS);
+    s.stop(&others);
+
+    let before = s.counters(leader).aggregator_arms_sent;
+    assert!(queries.hits() > 0);
+    s.release(&queries);
+    s.run_for(100 * US);
+    assert!(s.counters(leader).aggregator_arms_sent > before);
 }
 
 /// §8: once entries overlap, single ones pass the aggregator too, and half of the heartbeats need no
