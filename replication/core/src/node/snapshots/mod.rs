@@ -134,8 +134,10 @@ impl Snapshots {
 
     /// Removes the snapshots that the state from which the node has started supersedes.
     pub(super) fn remove_leftovers(&mut self, started_from: SnapshotInfo, out: &mut Outbox) {
-        // A checkpoint also supersedes a snapshot of its own index.
-        let first_needed = started_from.index + LogIndex::from(started_from.is_checkpoint());
+        // A checkpoint also supersedes a snapshot of its own index. A listed one may be pinned, and is
+        // removed in the usual way.
+        let is_listed = self.kept().any(|info| info.index == started_from.index);
+        let first_needed = started_from.index + LogIndex::from(started_from.is_checkpoint() && !is_listed);
         let exported = self.export.map_or(LogIndex::MAX, |export| export.index);
         self.catalog.remove_before(first_needed.min(exported), out);
     }

@@ -93,6 +93,11 @@ fn a_start_from_a_checkpoint_removes_the_snapshot_of_the_same_index() {
 
     parts.snapshots.remove_leftovers(CHECKPOINT, &mut parts.out);
     assert_eq!(store_work(&mut parts, START), [SnapshotStoreWork::RemoveBefore(CHECKPOINT.index + 1)]);
+
+    // At the end of a repair, a peer may be fetching a view of the checkpoint.
+    parts.snapshots.keep(START, SnapshotInfo { index: CHECKPOINT.index, ..INFO });
+    parts.snapshots.remove_leftovers(CHECKPOINT, &mut parts.out);
+    assert_eq!(store_work(&mut parts, START), [SnapshotStoreWork::RemoveBefore(CHECKPOINT.index)]);
 }
 
 #[test]
