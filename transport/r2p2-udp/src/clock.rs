@@ -22,7 +22,14 @@ impl Clock {
     /// Returns the current time.
     #[inline]
     pub fn now(&self) -> Instant {
-        Instant::from_nanos(monotonic_nanos().saturating_sub(self.zero))
+        self.at(monotonic_nanos())
+    }
+
+    /// Converts a reading of `CLOCK_MONOTONIC` in nanoseconds, such as a timestamp of the kernel.
+    /// Readings from before this clock was created become [`Instant::ZERO`].
+    #[inline]
+    pub fn at(&self, monotonic_nanos: u64) -> Instant {
+        Instant::from_nanos(monotonic_nanos.saturating_sub(self.zero))
     }
 }
 

@@ -6,7 +6,7 @@ mod clock;
 pub mod datapath;
 pub mod fault;
 #[cfg(target_os = "linux")]
-mod linux;
+pub mod linux;
 mod losses;
 mod portable;
 mod protected;

@@ -7,6 +7,7 @@ use crate::datapath::{Datapath, Setup, SetupError};
 use crate::portable;
 
 type Open = dyn Fn(Setup) -> Result<Box<dyn Datapath>, SetupError> + Send + Sync;
+type Attach = dyn Fn(&str) -> Result<Provider, SetupError> + Send + Sync;
 
 /// The implementations of UDP I/O (datapaths) that the program has registered in addition to the
 /// built-in ones.
@@ -23,6 +24,7 @@ static REGISTERED: Mutex<Vec<Provider>> = Mutex::new(Vec::new());
 pub struct Provider {
     name: &'static str,
     open: Arc<Open>,
+    attach: Option<Arc<Attach>>,
 }
 
 impl Provider {
@@ -43,7 +45,38 @@ impl Provider {
         name: &'static str,
         open: impl Fn(Setup) -> Result<D, SetupError> + Send + Sync + 'static,
     ) -> Self {
-        Self { name, open: Arc::new(move |setup| Ok(Box::new(open(setup)?))) }
+        Self { name, open: Arc::new(move |setup| Ok(Box::new(open(setup)?))), attach: None }
+    }
+
+    /// Creates the provider of a datapath that bypasses the kernel on one network interface.
+    ///
+    /// `attach` gets the name of the interface, and returns the provider that opens datapaths on it. It
+    /// is called before each of them, so later calls must reuse what the first has set up. It must do all
+    /// that needs privileges, and must not start a thread, because the binary drops its capabilities
+    /// after the first call.
+    pub fn bypassing(
+        name: &'static str,
+        attach: impl Fn(&str) -> Result<Self, SetupError> + Send + Sync + 'static,
+    ) -> Self {
+        Self { name, open: Arc::new(move |_| Err(SetupError::NotAttached(name))), attach: Some(Arc::new(attach)) }
+    }
+
+    /// Returns whether this datapath [bypasses the kernel](Self::bypassing). Only one process can use it
+    /// on each interface, and the firewall does not see its datagrams.
+    pub fn bypasses_kernel(&self) -> bool {
+        self.attach.is_some()
+    }
+
+    /// Returns a provider that opens datapaths on the network interface with this name. A provider that
+    /// does not [bypass the kernel](Self::bypassing) works on all interfaces, and returns itself.
+    ///
+    /// # Errors
+    /// If the process lacks a privilege, or the interface is unsuitable or in use.
+    pub fn attach(&self, interface: &str) -> Result<Self, SetupError> {
+        match &self.attach {
+            Some(attach) => Ok(Self { open: attach(interface)?.open, ..self.clone() }),
+            None => Ok(self.clone()),
+        }
     }
 
     /// Registers this provider, so that all configurations that this process reads from now on can

@@ -212,6 +212,7 @@ impl Counters {
             runs_split: self.runs_split.get(),
             datagrams_dropped_send_buffer_full: self.datagrams_dropped_send_buffer_full.get(),
             transmit_errors: self.transmit_errors.get(),
+            ..SocketCounters::default()
         }
     }
 }

@@ -275,6 +275,11 @@ impl TransmitBatch {
         self.datagrams.drain(..)
     }
 
+    /// Calls `keep` on each datagram in order, and removes those for which it returns `false`.
+    pub fn retain(&mut self, keep: impl FnMut(&Outgoing) -> bool) {
+        self.datagrams.retain(keep);
+    }
+
     /// Fills in the header fields of responses that depend on the time of sending, `now`, and on
     /// the server's `load`; see [`r2p2::wire::stamp`].
     #[doc(hidden)]

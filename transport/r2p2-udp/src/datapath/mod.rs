@@ -18,6 +18,7 @@ mod waker;
 use std::fmt::Debug;
 use std::io;
 use std::net::IpAddr;
+use std::ops::AddAssign;
 use std::os::fd::BorrowedFd;
 use std::sync::Arc;
 
@@ -178,6 +179,8 @@ r2p2::counters! {
     /// Buffers received from the kernel. Several datagrams that the kernel has coalesced arrive in
     /// one buffer.
     received_buffers,
+    /// The part of `received_datagrams` that came from a kernel-bypass ring. The rest came from the socket.
+    ring_received_datagrams,
     /// Datagrams not delivered because they were larger than the socket's `datagram_max`.
     datagrams_dropped_too_long,
     /// Datagrams that the kernel dropped because the receive buffer was full or the checksum was
@@ -193,6 +196,8 @@ r2p2::counters! {
     /// Buffers passed to the kernel. Several datagrams that the kernel splits itself (segmentation
     /// offload) count as one buffer.
     transmitted_buffers,
+    /// The part of `transmitted_datagrams` that went into a kernel-bypass ring. The rest used the socket.
+    ring_transmitted_datagrams,
     /// Runs (several datagrams in one buffer, for UDP segmentation offload) that the kernel
     /// refused. Their datagrams were sent one by one.
     runs_split,
@@ -201,4 +206,26 @@ r2p2::counters! {
     /// Errors reported by the kernel on sending, such as no route, port closed, or datagram too
     /// large.
     transmit_errors,
+}
+
+impl AddAssign for SocketCounters {
+    fn add_assign(&mut self, other: Self) {
+        *self = Self {
+            received_datagrams: self.received_datagrams + other.received_datagrams,
+            received_bytes: self.received_bytes + other.received_bytes,
+            received_buffers: self.received_buffers + other.received_buffers,
+            ring_received_datagrams: self.ring_received_datagrams + other.ring_received_datagrams,
+            datagrams_dropped_too_long: self.datagrams_dropped_too_long + other.datagrams_dropped_too_long,
+            datagrams_dropped_kernel: self.datagrams_dropped_kernel + other.datagrams_dropped_kernel,
+            receive_errors: self.receive_errors + other.receive_errors,
+            transmitted_datagrams: self.transmitted_datagrams + other.transmitted_datagrams,
+            transmitted_bytes: self.transmitted_bytes + other.transmitted_bytes,
+            transmitted_buffers: self.transmitted_buffers + other.transmitted_buffers,
+            ring_transmitted_datagrams: self.ring_transmitted_datagrams + other.ring_transmitted_datagrams,
+            runs_split: self.runs_split + other.runs_split,
+            datagrams_dropped_send_buffer_full: self.datagrams_dropped_send_buffer_full
+                + other.datagrams_dropped_send_buffer_full,
+            transmit_errors: self.transmit_errors + other.transmit_errors,
+        };
+    }
 }

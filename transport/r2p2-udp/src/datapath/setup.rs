@@ -101,6 +101,19 @@ pub enum SetupError {
     /// The length limit is outside the range of UDP payloads.
     #[error("datagram_max is {0}; it must be from 1 to {DATAGRAM_MAX} bytes")]
     DatagramMax(usize),
+    /// A datapath that [bypasses the kernel](crate::Provider::bypassing) was opened without an interface.
+    #[error("the datapath `{0}` needs a network interface; call `Provider::attach` first")]
+    NotAttached(&'static str),
+    /// A datapath cannot [attach](crate::Provider::attach) to a network interface.
+    #[error("datapath = \"{datapath}\" cannot use the interface {interface}: {reason}")]
+    Attach {
+        /// The name of the datapath.
+        datapath: &'static str,
+        /// The name of the interface.
+        interface: String,
+        /// What has happened, and what to do.
+        reason: Box<dyn std::error::Error + Send + Sync>,
+    },
     /// A system call or a call of a driver failed.
     #[error("cannot {what}: {source}")]
     System {

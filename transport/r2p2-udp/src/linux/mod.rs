@@ -34,13 +34,17 @@ use crate::{Clock, wall_time};
 
 pub(crate) use sys::forbidden_call;
 
+/// The `linux` datapath. Applications get it from a [`Provider`](crate::Provider).
+///
+/// The type is public for datapaths that put their own queues beside the sockets. They add the
+/// descriptors of those queues with [`watch`](Self::watch), and so share the code that waits.
 #[derive(Debug)]
-pub(crate) struct Linux {
+pub struct Linux {
     sockets: Arc<Sockets>,
     clock: Clock,
     sleeper: Sleeper,
-    /// Polls the file descriptors of all sockets and, as the last one, the descriptor with which
-    /// other threads wake this thread.
+    /// Polls the file descriptors of all sockets first, then the descriptor with which other threads
+    /// wake this thread, and then the [watched](Self::watch) ones.
     poller: Poller,
     spin: Spin,
     heads: Vec<sys::Head>,
@@ -51,11 +55,18 @@ pub(crate) struct Linux {
     losses: Losses,
 }
 
+/// Identifies a descriptor that was passed to [`Linux::watch`].
+#[derive(Clone, Copy, Debug)]
+pub struct Watched(usize);
+
 impl Linux {
     /// Opens the datapath. When it waits for packets, it first spins and then blocks. The spin time
     /// adapts and may shrink to zero; on a single core it is always zero. With a spin time of
     /// [`Duration::MAX`] it never blocks, which suits dedicated cores.
-    pub(crate) fn open(setup: Setup) -> Result<Self, SetupError> {
+    ///
+    /// # Errors
+    /// If a system call fails or is not permitted.
+    pub fn open(setup: Setup) -> Result<Self, SetupError> {
         if let Some(call) = forbidden_call() {
             return Err(SetupError::Forbidden(call));
         }
@@ -77,6 +88,24 @@ impl Linux {
             heads: Vec::with_capacity(sys::RECEIVE_MAX),
             losses: Losses::default(),
         })
+    }
+
+    /// Makes waits end with [`Wake::Readable`] while `fd` is readable. It must stay open.
+    ///
+    /// # Errors
+    /// If epoll refuses the descriptor.
+    pub fn watch(&mut self, fd: BorrowedFd<'_>) -> io::Result<Watched> {
+        self.poller.add(fd).map(Watched)
+    }
+
+    /// Does the same as [`Datapath::defer`] for a watched descriptor.
+    pub fn defer_watched(&mut self, watched: Watched, fd: BorrowedFd<'_>, deferred: bool) {
+        self.poller.ignore(watched.0, fd, deferred && self.spin.is_paused());
+    }
+
+    /// Consumes a pending wake-up without a system call. Returns whether there was one.
+    pub fn take_wake_up(&mut self) -> bool {
+        self.sleeper.take()
     }
 
     fn wait_until(&mut self, start: Instant, deadline: Option<Instant>) -> io::Result<Wake> {

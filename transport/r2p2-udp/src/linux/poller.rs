@@ -38,20 +38,28 @@ impl Poller {
     /// Creates a poller for `watched`. The descriptors must stay open, and their indexes start at
     /// 0.
     pub(super) fn new<'a>(watched: impl Iterator<Item = BorrowedFd<'a>>) -> io::Result<Self> {
-        let epoll = sys::epoll()?;
-        let mut count = 0;
-        for fd in watched {
-            sys::watch(epoll.as_fd(), fd, count as u64)?;
-            count += 1;
-        }
-        Ok(Self {
-            epoll,
-            events: vec![epoll_event { events: 0, u64: 0 }; count + 1],
-            readable: vec![false; count],
-            ignored: vec![false; count],
+        let mut poller = Self {
+            epoll: sys::epoll()?,
+            events: vec![epoll_event { events: 0, u64: TIMER }],
+            readable: Vec::new(),
+            ignored: Vec::new(),
             alarm: Alarm::default(),
             timer: None,
-        })
+        };
+        for fd in watched {
+            poller.add(fd)?;
+        }
+        Ok(poller)
+    }
+
+    /// Adds a descriptor, which must stay open, and returns its index.
+    pub(super) fn add(&mut self, fd: BorrowedFd<'_>) -> io::Result<usize> {
+        let index = self.readable.len();
+        sys::watch(self.epoll.as_fd(), fd, index as u64)?;
+        self.events.push(epoll_event { events: 0, u64: 0 });
+        self.readable.push(false);
+        self.ignored.push(false);
+        Ok(index)
     }
 
     /// Sets whether the descriptor `fd` at `index` is ignored by waits. If the system refuses the

@@ -1,0 +1,289 @@
+//! The datapath of one thread: the `linux` datapath, with rings beside its sockets.
+
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use r2p2::{Address, Instant, Recurring};
+use r2p2_udp::linux::{Linux, Watched};
+use r2p2_udp::{
+    Clock, Datapath, ReceiveBatch, Received, Sender, Setup, SetupError, SocketCounters, SocketId, TransmitBatch, Wake,
+    Waker,
+};
+use rustix::event::epoll;
+
+use crate::device::{Device, Rings};
+use crate::frame::Datagram;
+use crate::sender::{Port, XdpSender, bound_address};
+use crate::sys::xsk::{RECEIVE_RING, Receiver};
+
+/// How long the sockets may go unchecked while the rings keep the thread busy.
+const SOCKET_POLL_INTERVAL: Duration = Duration::from_micros(100);
+/// How often the rings are checked for overflows.
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+/// How far a timestamp may precede the last read that emptied its ring. The program stamps a frame before
+/// the kernel queues it. An earlier timestamp means that this process has its own time namespace.
+const TIMESTAMP_SLACK: Duration = Duration::from_millis(20);
+
+#[derive(Debug)]
+pub(crate) struct Xdp {
+    /// By socket. `None` for a socket without rings.
+    inputs: Vec<Option<Input>>,
+    linux: Linux,
+    sender: Arc<XdpSender>,
+    clock: Clock,
+    poll_at: Instant,
+    report_at: Instant,
+    advice: Option<String>,
+}
+
+impl Xdp {
+    pub(crate) fn open(device: &Arc<Device>, setup: Setup) -> Result<Self, SetupError> {
+        device.start_thread().map_err(SetupError::system("start a thread"))?;
+
+        let clock = setup.clock();
+        let mut linux_setup = Setup::new(clock);
+        linux_setup.set_spin(setup.spin());
+        let mut ports = Vec::new();
+        let mut receivers = Vec::new();
+        for (socket, options) in setup.into_sockets() {
+            ports.push(Port::new(&socket, options).map_err(SetupError::system("duplicate a socket"))?);
+            receivers.push((bound_address(&socket), options.datagram_max));
+            linux_setup.add_socket(socket, options);
+        }
+        let mut linux = Linux::open(linux_setup)?;
+
+        let mut advice = device.advice();
+        let mut inputs = Vec::new();
+        for (address, datagram_max) in receivers {
+            let input = match address.map(|address| (address, device.claim(address))) {
+                Some((address, Ok(rings))) => Some(
+                    Input::new(rings, address.port(), datagram_max, &mut linux)
+                        .map_err(SetupError::system("add a ring to an epoll instance"))?,
+                ),
+                Some((address, Err(error))) => {
+                    advice = Some(format!(
+                        "the socket {address} receives through the kernel, because it got no AF_XDP ring: {error}; a \
+                         process that has dropped its capabilities has rings for four sockets"
+                    ));
+                    None
+                }
+                None => None,
+            };
+            inputs.push(input);
+        }
+
+        let sender = Arc::new(XdpSender::new(device, linux.sender(), ports));
+        Ok(Self { inputs, linux, sender, clock, poll_at: Instant::ZERO, report_at: Instant::ZERO, advice })
+    }
+
+    fn report_overflows(&mut self, now: Instant) {
+        self.report_at = now + REPORT_INTERVAL;
+        for input in self.inputs.iter_mut().flatten() {
+            let dropped = input.rings.dropped();
+            if input.overflows.observe(now, dropped) {
+                tracing::warn!(
+                    port = input.port,
+                    dropped,
+                    "datagrams for this port are dropped, because its AF_XDP ring of {RECEIVE_RING} frames is full. This \
+                     process needs more CPU time or less load"
+                );
+            }
+        }
+    }
+}
+
+impl Datapath for Xdp {
+    fn receive(&mut self, socket: SocketId, budget: usize, batch: &mut ReceiveBatch) -> io::Result<usize> {
+        let Some(input) = &mut self.inputs[socket.0] else { return self.linux.receive(socket, budget, batch) };
+
+        // The socket comes first, because full rings would otherwise starve it.
+        let mut taken = 0;
+        if input.socket == SocketState::Empty {
+            input.socket = SocketState::Unknown;
+        } else {
+            taken = self.linux.receive(socket, budget, batch)?;
+            input.socket = if taken < budget { SocketState::Unknown } else { SocketState::Readable };
+        }
+        Ok(taken + input.receive(self.clock, socket, budget.saturating_sub(taken), batch))
+    }
+
+    fn transmit(&mut self, batch: &mut TransmitBatch) -> io::Result<()> {
+        self.sender.transmit(batch)
+    }
+
+    fn wait(&mut self, deadline: Option<Instant>) -> io::Result<Wake> {
+        let has_frames = self.inputs.iter().flatten().any(|input| !input.is_deferred && input.has_frames());
+        if has_frames && self.clock.now() < self.poll_at {
+            for input in self.inputs.iter_mut().flatten().filter(|input| input.socket == SocketState::Unknown) {
+                input.socket = SocketState::Empty;
+            }
+            return Ok(if self.linux.take_wake_up() { Wake::Woken } else { Wake::Readable });
+        }
+
+        let wake = self.linux.wait(deadline)?;
+        for (index, input) in self.inputs.iter_mut().enumerate() {
+            let Some(input) = input else { continue };
+            input.socket =
+                if self.linux.readable(SocketId(index)) { SocketState::Readable } else { SocketState::Empty };
+        }
+
+        let now = self.clock.now();
+        self.poll_at = now + SOCKET_POLL_INTERVAL;
+        if now >= self.report_at {
+            self.report_overflows(now);
+        }
+        Ok(wake)
+    }
+
+    fn waker(&self) -> Waker {
+        self.linux.waker()
+    }
+
+    fn sender(&self) -> Arc<dyn Sender> {
+        self.sender.clone()
+    }
+
+    fn local_address(&self, socket: SocketId) -> Address {
+        self.linux.local_address(socket)
+    }
+
+    fn counters(&self, socket: SocketId) -> SocketCounters {
+        let mut counters = self.linux.counters(socket);
+        counters += self.sender.counters(socket);
+        if let Some(input) = &self.inputs[socket.0] {
+            counters += input.counters;
+            counters.datagrams_dropped_kernel += input.rings.dropped();
+        }
+        counters
+    }
+
+    fn readable(&self, socket: SocketId) -> bool {
+        match &self.inputs[socket.0] {
+            Some(input) => input.socket != SocketState::Empty || input.has_frames(),
+            None => self.linux.readable(socket),
+        }
+    }
+
+    /// Defers only the rings. A deferred socket would cost a system call in every `receive`.
+    fn defer(&mut self, socket: SocketId, deferred: bool) {
+        let Some(input) = &mut self.inputs[socket.0] else { return self.linux.defer(socket, deferred) };
+        input.is_deferred = deferred;
+        for (ring, watched) in input.rings.all().iter().zip(&input.watched) {
+            self.linux.defer_watched(*watched, ring.as_fd(), deferred);
+        }
+    }
+
+    fn descriptor(&self, socket: SocketId) -> Option<BorrowedFd<'_>> {
+        let socket_fd = self.linux.descriptor(socket)?;
+        let Some(input) = &self.inputs[socket.0] else { return Some(socket_fd) };
+        let descriptor = input.descriptor.get_or_init(|| input.combine_descriptors(socket_fd).ok());
+        descriptor.as_ref().map(AsFd::as_fd)
+    }
+
+    fn advice(&self) -> Option<String> {
+        self.advice.clone().or_else(|| self.linux.advice())
+    }
+}
+
+/// The receiving side of a socket with rings.
+#[derive(Debug)]
+struct Input {
+    rings: Rings,
+    watched: Vec<Watched>,
+    port: u16,
+    datagram_max: usize,
+    socket: SocketState,
+    is_deferred: bool,
+    /// The ring that is read first. It rotates, so that a flood on one queue cannot starve the others.
+    first_ring: usize,
+    emptied_at: Instant,
+    counters: SocketCounters,
+    overflows: Recurring,
+    descriptor: OnceLock<Option<OwnedFd>>,
+}
+
+/// What is known about the kernel's queue of a socket. It is usually empty, and asking costs a system call.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum SocketState {
+    /// The last wait found no datagram, or was too soon after such a wait to look again.
+    Empty,
+    /// The last wait or read suggests a datagram.
+    Readable,
+    /// There was no wait since the last read.
+    Unknown,
+}
+
+impl Input {
+    fn new(rings: Rings, port: u16, datagram_max: usize, linux: &mut Linux) -> io::Result<Self> {
+        Ok(Self {
+            watched: rings.all().iter().map(|ring| linux.watch(ring.as_fd())).collect::<io::Result<_>>()?,
+            rings,
+            port,
+            datagram_max,
+            socket: SocketState::Unknown,
+            is_deferred: false,
+            first_ring: 0,
+            emptied_at: Instant::ZERO,
+            counters: SocketCounters::default(),
+            overflows: Recurring::default(),
+            descriptor: OnceLock::new(),
+        })
+    }
+
+    fn has_frames(&self) -> bool {
+        self.rings.all().iter().any(Receiver::has_frames)
+    }
+
+    fn receive(&mut self, clock: Clock, socket: SocketId, budget: usize, batch: &mut ReceiveBatch) -> usize {
+        if !self.has_frames() {
+            return 0;
+        }
+
+        let now = clock.now();
+        let plausible = self.emptied_at - TIMESTAMP_SLACK..=now + TIMESTAMP_SLACK;
+        let mut handle = |frame: &[u8]| {
+            // The port differs if the frame was on its way while the ring changed hands.
+            let Some(datagram) = Datagram::parse(frame).filter(|datagram| datagram.destination_port == self.port)
+            else {
+                self.counters.receive_errors += 1;
+                return;
+            };
+            if datagram.payload.len() > self.datagram_max {
+                self.counters.datagrams_dropped_too_long += 1;
+                return;
+            }
+
+            let arrived = Some(clock.at(datagram.timestamp)).filter(|at| plausible.contains(at)).map(|at| at.min(now));
+            let from = Address::v4(*datagram.source.ip(), datagram.source.port());
+            batch.push_received(Received { socket, from, arrived, bytes: datagram.payload });
+            self.counters.ring_received_datagrams += 1;
+            self.counters.received_datagrams += 1;
+            self.counters.received_buffers += 1;
+            self.counters.received_bytes += datagram.payload.len() as u64;
+        };
+
+        let rings = self.rings.all_mut();
+        self.first_ring = (self.first_ring + 1) % rings.len();
+        let (later, earlier) = rings.split_at_mut(self.first_ring);
+        let mut taken = 0;
+        for ring in earlier.iter_mut().chain(later) {
+            taken += ring.receive(budget - taken, &mut handle);
+        }
+
+        if taken < budget {
+            self.emptied_at = now;
+        }
+        taken
+    }
+
+    /// Returns an epoll instance that is readable if the socket or one of its rings is.
+    fn combine_descriptors(&self, socket: BorrowedFd<'_>) -> io::Result<OwnedFd> {
+        let combined = epoll::create(epoll::CreateFlags::CLOEXEC)?;
+        for fd in self.rings.all().iter().map(AsFd::as_fd).chain([socket]) {
+            epoll::add(&combined, fd, epoll::EventData::new_u64(0), epoll::EventFlags::IN)?;
+        }
+        Ok(combined)
+    }
+}

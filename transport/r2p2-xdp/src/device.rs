@@ -1,0 +1,389 @@
+//! What a process has on one interface: the program, the rings, and a thread that follows the network.
+
+use std::collections::BTreeMap;
+use std::net::SocketAddrV4;
+use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::fs::MetadataExt;
+use std::sync::mpsc::{self, SyncSender};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::Duration;
+use std::{fs, io, thread};
+
+use r2p2::Instant;
+use r2p2_udp::Clock;
+
+use crate::error::{AttachError, check_capabilities};
+use crate::monitor::Monitor;
+use crate::next_hops::{Lookup, NextHop, NextHops, Route};
+use crate::program::Program;
+use crate::steering::redirects;
+use crate::sys::xsk::{ISOLATED_RINGS, Queue, Receiver, Transmitter, UMEM_SIZE};
+use crate::sys::{self, bpf};
+
+/// Limit on the receive queues that get rings. The frames of further queues go to the sockets.
+const QUEUES_MAX: u32 = 16;
+/// Limit on the sockets that have rings at the same time.
+const SLOTS_MAX: u32 = 256;
+/// Limit on the routes that wait to be resolved. A route that does not fit is tried again in a second.
+const PENDING_ROUTES_MAX: usize = 1024;
+/// The minimum time between two queries about routes.
+const QUERY_INTERVAL: Duration = Duration::from_micros(500);
+/// How often the thread looks for changes of the network.
+const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a busy queue or interface is retried. The kernel frees those of a killed process late.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(3);
+const BUSY_RETRY_INTERVAL: Duration = Duration::from_millis(2);
+
+/// The devices by network namespace and interface name. They are never dropped, because a process may
+/// no longer have the capabilities to attach again.
+static DEVICES: Mutex<BTreeMap<(u64, String), Arc<Device>>> = Mutex::new(BTreeMap::new());
+
+/// An interface to which this process is attached. All its datapaths on that interface share it.
+#[derive(Debug)]
+pub(crate) struct Device {
+    name: String,
+    clock: Clock,
+    _link: OwnedFd,
+    program: Program,
+    queues: Vec<Arc<Queue>>,
+    unused_queues: u32,
+    /// The threads that serve datagrams lock only this, and it is never held during a netlink call.
+    output: Mutex<Output>,
+    control: Mutex<Control>,
+    /// Reaches the thread, once it runs.
+    pending_routes: OnceLock<SyncSender<Route>>,
+}
+
+/// All that transmission needs.
+#[derive(Debug)]
+pub(crate) struct Output {
+    transmitter: Transmitter,
+    next_hops: NextHops,
+}
+
+impl Output {
+    pub(crate) fn transmitter(&mut self) -> &mut Transmitter {
+        &mut self.transmitter
+    }
+}
+
+#[derive(Debug)]
+struct Control {
+    monitor: Monitor,
+    /// The number of slots that have been created.
+    slots: u32,
+    free_slots: Vec<Slot>,
+    /// The addresses of the sockets that have a slot.
+    sockets: BTreeMap<u32, SocketAddrV4>,
+    /// The contents of the program's map.
+    redirects: BTreeMap<SocketAddrV4, u32>,
+}
+
+/// The rings for one socket: one for each receive queue.
+#[derive(Debug, Default)]
+struct Slot {
+    number: u32,
+    rings: Vec<Receiver>,
+}
+
+impl Slot {
+    fn discard_frames(&mut self) {
+        for ring in &mut self.rings {
+            ring.receive(usize::MAX, |_| {});
+        }
+    }
+
+    fn dropped(&self) -> u64 {
+        self.rings.iter().map(Receiver::dropped).sum()
+    }
+}
+
+/// Attaching.
+impl Device {
+    /// Returns the device for an interface in the namespace of this thread, and attaches at the first call.
+    pub(crate) fn shared(name: &str) -> Result<Arc<Self>, AttachError> {
+        let namespace = fs::metadata("/proc/thread-self/ns/net").map_or(0, |namespace| namespace.ino());
+        let key = (namespace, name.to_owned());
+
+        let mut devices = lock(&DEVICES);
+        if let Some(device) = devices.get(&key) {
+            return Ok(Arc::clone(device));
+        }
+        let device = Arc::new(Self::attach(name)?);
+        devices.insert(key, Arc::clone(&device));
+        Ok(device)
+    }
+
+    pub(crate) fn attach(name: &str) -> Result<Self, AttachError> {
+        let monitor = Monitor::open(name)?;
+        check_capabilities()?;
+        let clock = Clock::new();
+
+        // A driver that does not report its queues has one.
+        let all_queues = sys::receive_queues(name).unwrap_or(1).max(1);
+        let queue_count = all_queues.min(QUEUES_MAX);
+        let mut queues = Vec::new();
+        let mut transmitters = Vec::new();
+        for number in 0..queue_count {
+            let (queue, transmitter) = open_queue(clock, monitor.index(), number, queue_count)?;
+            queues.push(queue);
+            transmitters.push(transmitter);
+        }
+
+        let program = Program::load(queue_count, SLOTS_MAX).map_err(AttachError::system("load an XDP program"))?;
+        let link = retry(clock, libc::EBUSY, || bpf::attach_xdp_program(program.as_fd(), monitor.index())).map_err(
+            |error| match error.raw_os_error() {
+                Some(libc::EBUSY | libc::EEXIST) => AttachError::Busy,
+                Some(libc::EPERM | libc::EACCES) => AttachError::system("attach an XDP program")(error),
+                _ => AttachError::Driver(error),
+            },
+        )?;
+
+        let device = Self {
+            name: name.to_owned(),
+            clock,
+            _link: link,
+            program,
+            queues,
+            unused_queues: all_queues - queue_count,
+            // One queue transmits all frames, which keeps their order.
+            output: Mutex::new(Output { transmitter: transmitters.swap_remove(0), next_hops: NextHops::new() }),
+            control: Mutex::new(Control {
+                monitor,
+                slots: 0,
+                free_slots: Vec::new(),
+                sockets: BTreeMap::new(),
+                redirects: BTreeMap::new(),
+            }),
+            pending_routes: OnceLock::new(),
+        };
+        device.reserve_slots().map_err(AttachError::system("open an AF_XDP socket"))?;
+        Ok(device)
+    }
+
+    /// Creates the rings for a node's sockets while the process still has its capabilities.
+    fn reserve_slots(&self) -> io::Result<()> {
+        let mut control = lock(&self.control);
+        for _ in 0..ISOLATED_RINGS {
+            let slot = self.create_slot(&mut control)?;
+            control.free_slots.push(slot);
+        }
+        Ok(())
+    }
+
+    fn create_slot(&self, control: &mut Control) -> io::Result<Slot> {
+        let number = control.slots;
+        if number == SLOTS_MAX {
+            return Err(io::Error::other(format!("{SLOTS_MAX} sockets have rings already")));
+        }
+
+        let rings = self.queues.iter().map(Receiver::new).collect::<io::Result<Vec<_>>>()?;
+        for (queue, ring) in (0..).zip(&rings) {
+            self.program.set_ring(number, queue, ring.as_fd())?;
+        }
+        control.slots += 1;
+        Ok(Slot { number, rings })
+    }
+
+    pub(crate) fn advice(&self) -> Option<String> {
+        if self.unused_queues == 0 {
+            return None;
+        }
+        Some(format!(
+            "only {QUEUES_MAX} receive queues of {name} bypass the kernel, and {unused} do not; use fewer queues: sudo \
+             ethtool -L {name} combined {QUEUES_MAX}",
+            name = self.name,
+            unused = self.unused_queues
+        ))
+    }
+
+    #[cfg(test)]
+    pub(crate) fn program(&self) -> &Program {
+        &self.program
+    }
+}
+
+fn open_queue(clock: Clock, interface: u32, number: u32, count: u32) -> Result<(Arc<Queue>, Transmitter), AttachError> {
+    // The memory of a killed process counts against the limit until the kernel has freed its queues.
+    let (queue, transmitter) =
+        retry(clock, libc::ENOBUFS, || Queue::new(interface, number)).map_err(|error| match error.raw_os_error() {
+            Some(libc::ENOBUFS) => {
+                AttachError::LockedMemory { mebibytes: (count as usize * UMEM_SIZE).div_ceil(1 << 20) }
+            }
+            _ => AttachError::system("open an AF_XDP socket")(error),
+        })?;
+
+    retry(clock, libc::EBUSY, || queue.bind()).map_err(|error| match error.raw_os_error() {
+        Some(libc::EBUSY) => AttachError::Busy,
+        _ => AttachError::system("bind an AF_XDP socket")(error),
+    })?;
+    Ok((queue, transmitter))
+}
+
+/// Repeats `attempt` while it fails with the error `code`, until `clock` reaches [`BUSY_TIMEOUT`].
+#[expect(clippy::disallowed_methods, reason = "the kernel does not announce that it has freed a queue")]
+fn retry<T>(clock: Clock, code: i32, mut attempt: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    loop {
+        match attempt() {
+            Err(error) if error.raw_os_error() == Some(code) && clock.now() < Instant::ZERO + BUSY_TIMEOUT => {
+                thread::sleep(BUSY_RETRY_INTERVAL);
+            }
+            result => return result,
+        }
+    }
+}
+
+/// Receiving.
+impl Device {
+    /// Gives rings to the socket that is bound to `address`, and redirects its datagrams to them.
+    pub(crate) fn claim(self: &Arc<Self>, address: SocketAddrV4) -> io::Result<Rings> {
+        let mut control = lock(&self.control);
+        let mut slot = match control.free_slots.pop() {
+            Some(slot) => slot,
+            None => self.create_slot(&mut control)?,
+        };
+        slot.discard_frames();
+        let dropped_before = slot.dropped();
+
+        control.sockets.insert(slot.number, address);
+        self.refresh(&mut control);
+        Ok(Rings { device: Arc::clone(self), slot, dropped_before })
+    }
+
+    fn release(&self, mut slot: Slot) {
+        let mut control = lock(&self.control);
+        control.sockets.remove(&slot.number);
+        self.steer(&mut control);
+
+        slot.discard_frames();
+        control.free_slots.push(slot);
+    }
+
+    fn refresh(&self, control: &mut Control) {
+        if control.monitor.refresh() {
+            self.output().next_hops.clear();
+        }
+        self.steer(control);
+    }
+
+    /// Updates the program's map. What fails is tried again at the next refresh.
+    fn steer(&self, control: &mut Control) {
+        let wanted = redirects(&control.sockets, control.monitor.addresses());
+        control.redirects.retain(|address, _| wanted.contains_key(address) || self.program.pass(*address).is_err());
+
+        for (address, slot) in wanted {
+            if control.redirects.get(&address) != Some(&slot) && self.program.redirect(address, slot).is_ok() {
+                control.redirects.insert(address, slot);
+            }
+        }
+    }
+}
+
+/// Transmitting.
+impl Device {
+    /// The clock for [`Self::next_hop`].
+    pub(crate) fn clock(&self) -> Clock {
+        self.clock
+    }
+
+    pub(crate) fn output(&self) -> MutexGuard<'_, Output> {
+        lock(&self.output)
+    }
+
+    /// Returns `None` if the next datagrams on `route` have to use the socket.
+    #[inline]
+    pub(crate) fn next_hop(&self, output: &mut Output, now: Instant, route: Route) -> Option<NextHop> {
+        match output.next_hops.lookup(now, route) {
+            Lookup::Ring(next_hop) => Some(next_hop),
+            Lookup::Socket => None,
+            Lookup::Resolve => {
+                _ = self.pending_routes.get()?.try_send(route);
+                None
+            }
+        }
+    }
+
+    /// Starts the thread, unless it runs already.
+    ///
+    /// This is not part of attaching, because a thread keeps the capabilities with which it has started.
+    pub(crate) fn start_thread(self: &Arc<Self>) -> io::Result<()> {
+        let _only_starter = lock(&self.control);
+        if self.pending_routes.get().is_some() {
+            return Ok(());
+        }
+
+        let (sender, receiver) = mpsc::sync_channel(PENDING_ROUTES_MAX);
+        let device = Arc::clone(self);
+        thread::Builder::new().name("xdp-monitor".to_owned()).spawn(move || device.run(&receiver))?;
+        self.pending_routes.get_or_init(|| sender);
+        Ok(())
+    }
+
+    #[expect(clippy::disallowed_methods, reason = "the pause limits the rate of queries")]
+    fn run(&self, pending_routes: &mpsc::Receiver<Route>) -> ! {
+        let mut refresh_at = self.clock.now() + REFRESH_INTERVAL;
+        loop {
+            if let Ok(route) = pending_routes.recv_timeout(refresh_at.since(self.clock.now())) {
+                self.resolve(route);
+                thread::sleep(QUERY_INTERVAL);
+            }
+
+            let now = self.clock.now();
+            if now < refresh_at {
+                continue;
+            }
+            refresh_at = now + REFRESH_INTERVAL;
+            self.refresh(&mut lock(&self.control));
+
+            let mut output = self.output();
+            output.next_hops.expire(now);
+            // A stalled driver may have left frames, and no other datagram may come to push them out.
+            if output.transmitter.queued() > 0 {
+                _ = output.transmitter.kick();
+            }
+        }
+    }
+
+    fn resolve(&self, route: Route) {
+        // The lock is held until the answer is stored, so that no refresh can come between.
+        let mut control = lock(&self.control);
+        let resolution = control.monitor.resolve(route);
+        self.output().next_hops.resolved(self.clock.now(), route, resolution);
+    }
+}
+
+/// The receive rings of one socket. They return to the device when this is dropped.
+#[derive(Debug)]
+pub(crate) struct Rings {
+    device: Arc<Device>,
+    slot: Slot,
+    dropped_before: u64,
+}
+
+impl Rings {
+    /// One ring for each receive queue.
+    #[inline]
+    pub(crate) fn all(&self) -> &[Receiver] {
+        &self.slot.rings
+    }
+
+    #[inline]
+    pub(crate) fn all_mut(&mut self) -> &mut [Receiver] {
+        &mut self.slot.rings
+    }
+
+    /// The number of frames for this socket that found no space.
+    pub(crate) fn dropped(&self) -> u64 {
+        self.slot.dropped().saturating_sub(self.dropped_before)
+    }
+}
+
+impl Drop for Rings {
+    fn drop(&mut self) {
+        self.device.release(std::mem::take(&mut self.slot));
+    }
+}
+
+pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}

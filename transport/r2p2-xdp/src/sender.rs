@@ -1,0 +1,314 @@
+//! Transmission: the choice between the ring and the socket.
+//!
+//! In each batch, all datagrams from one socket to one receiver, a *flow*, take the same path. Both paths
+//! hand their datagrams to the kernel before `transmit` returns, so flows keep their order.
+
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4, UdpSocket};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use ahash::AHashMap;
+use etherparse::IpDscp;
+use r2p2::{Address, Instant};
+use r2p2_udp::{Outgoing, Sender, SocketCounters, SocketId, SocketOptions, TransmitBatch};
+use rustix::io::Errno;
+use socket2::SockRef;
+
+use crate::device::{Device, Output, lock};
+use crate::frame::{Headers, IP_HEADERS_LEN};
+use crate::next_hops::Route;
+
+/// The length from which a run is cheaper as one GSO buffer through the socket than as single frames.
+const RUN_MIN: usize = 3;
+/// How long a batch waits for a busy driver.
+const TRANSMIT_WAIT: Duration = Duration::from_millis(1);
+/// How long the options of a socket are cached. Its owner may change them through another descriptor.
+const OPTIONS_LIFETIME: Duration = Duration::from_millis(100);
+
+/// Returns the IPv4 address on which a socket receives from any sender, or `None` if it cannot use rings.
+pub(crate) fn bound_address(socket: &UdpSocket) -> Option<SocketAddrV4> {
+    let address = match socket.local_addr().ok()? {
+        SocketAddr::V4(address) => address,
+        SocketAddr::V6(address) if address.ip().is_unspecified() && !SockRef::from(socket).only_v6().ok()? => {
+            SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, address.port())
+        }
+        SocketAddr::V6(_) => return None,
+    };
+
+    let is_connected = socket.peer_addr().is_ok();
+    if is_connected || address.port() == 0 || address.ip().is_loopback() { None } else { Some(address) }
+}
+
+#[derive(Debug)]
+pub(crate) struct XdpSender {
+    device: Arc<Device>,
+    sockets: Arc<dyn Sender>,
+    state: Mutex<State>,
+}
+
+#[derive(Debug)]
+struct State {
+    ports: Vec<Port>,
+    /// The flows of the current batch. The map is kept for its memory.
+    flows: AHashMap<(SocketId, Address), Flow>,
+}
+
+impl XdpSender {
+    pub(crate) fn new(device: &Arc<Device>, sockets: Arc<dyn Sender>, ports: Vec<Port>) -> Self {
+        Self { device: Arc::clone(device), sockets, state: Mutex::new(State { ports, flows: AHashMap::new() }) }
+    }
+
+    /// Returns the counters of what a socket has sent through the ring.
+    pub(crate) fn counters(&self, socket: SocketId) -> SocketCounters {
+        lock(&self.state).ports[socket.0].counters
+    }
+
+    /// Sends the datagrams that the ring can carry, and leaves the others in `batch`.
+    fn transmit_frames(&self, batch: &mut TransmitBatch) {
+        let State { ports, flows } = &mut *lock(&self.state);
+        flows.clear();
+        for Outgoing { socket, to, packet } in batch.datagrams() {
+            flows.entry((*socket, *to)).or_default().add(packet.len());
+        }
+
+        let mut output = self.device.output();
+        let now = self.device.clock().now();
+        let give_up_at = now + TRANSMIT_WAIT;
+        let mut last_socket = None;
+        batch.retain(|Outgoing { socket, to, packet }| {
+            let port = &mut ports[socket.0];
+            let flow = flows.get_mut(&(*socket, *to)).expect("each datagram was added to its flow");
+            if matches!(flow.path, Path::Undecided) {
+                flow.path = port.headers(&self.device, &mut output, now, *to, flow).map_or(Path::Socket, Path::Ring);
+            }
+            let Path::Ring(headers) = &flow.path else { return true };
+
+            let push = |output: &mut Output| output.transmitter().push(|buffer| headers.write(packet, buffer));
+            let mut is_queued = push(&mut output);
+            if !is_queued {
+                self.flush(&mut output, give_up_at, &mut port.counters);
+                is_queued = push(&mut output);
+            }
+            port.count(is_queued, packet.len());
+            last_socket = Some(*socket);
+            false
+        });
+
+        if let Some(socket) = last_socket {
+            self.flush(&mut output, give_up_at, &mut ports[socket.0].counters);
+        }
+    }
+
+    /// Passes the queued frames to the driver. The kernel does not say which frame an error concerns, so
+    /// errors count for the socket that has queued the last one.
+    fn flush(&self, output: &mut Output, give_up_at: Instant, counters: &mut SocketCounters) {
+        let transmitter = output.transmitter();
+        while let queued @ 1.. = transmitter.queued() {
+            match transmitter.kick() {
+                Ok(()) | Err(Errno::AGAIN | Errno::INTR) => {}
+                Err(Errno::BUSY) => counters.datagrams_dropped_send_buffer_full += 1,
+                // The interface is down or gone. The monitor notices that, and leaves the routes to the sockets.
+                Err(_) => {
+                    counters.transmit_errors += 1;
+                    return;
+                }
+            }
+
+            if transmitter.queued() == queued && self.device.clock().now() >= give_up_at {
+                return;
+            }
+        }
+    }
+}
+
+impl Sender for XdpSender {
+    fn transmit(&self, batch: &mut TransmitBatch) -> io::Result<()> {
+        if !batch.is_empty() {
+            self.transmit_frames(batch);
+        }
+        self.sockets.transmit(batch)
+    }
+
+    fn set_source(&self, socket: SocketId, source: Option<IpAddr>) {
+        self.sockets.set_source(socket, source);
+        lock(&self.state).ports[socket.0].source = match source.map(|ip| ip.to_canonical()) {
+            Some(IpAddr::V4(ip)) => Some(ip),
+            _ => None,
+        };
+    }
+
+    fn set_dscp(&self, socket: SocketId, dscp: u8) -> io::Result<()> {
+        let value = IpDscp::try_new(dscp).map_err(|_| io::Error::from(io::ErrorKind::InvalidInput))?;
+        self.sockets.set_dscp(socket, dscp)?;
+        lock(&self.state).ports[socket.0].dscp = value;
+        Ok(())
+    }
+}
+
+/// The sending side of one socket.
+#[derive(Debug)]
+pub(crate) struct Port {
+    socket: UdpSocket,
+    /// `None` if all datagrams use the socket.
+    address: Option<SocketAddrV4>,
+    sends_runs: bool,
+    source: Option<Ipv4Addr>,
+    dscp: IpDscp,
+    options: Option<IpOptions>,
+    options_expire_at: Instant,
+    counters: SocketCounters,
+}
+
+impl Port {
+    pub(crate) fn new(socket: &UdpSocket, options: SocketOptions) -> io::Result<Self> {
+        Ok(Self {
+            socket: socket.try_clone()?,
+            address: bound_address(socket),
+            sends_runs: options.runs,
+            source: None,
+            dscp: IpDscp::ZERO,
+            options: None,
+            options_expire_at: Instant::ZERO,
+            counters: SocketCounters::default(),
+        })
+    }
+
+    /// Returns the headers that the kernel would write for `flow`, or `None` if it has to use the socket.
+    fn headers(
+        &mut self,
+        device: &Device,
+        output: &mut Output,
+        now: Instant,
+        to: Address,
+        flow: &Flow,
+    ) -> Option<Headers> {
+        let bound = self.address.filter(|address| !address.ip().is_multicast())?;
+        let destination = SocketAddrV4::new(to.ipv4()?, to.port());
+        if to.port() == 0 || self.sends_runs && flow.longest_run >= RUN_MIN {
+            return None;
+        }
+
+        let options = self.options(now)?;
+        let is_multicast = destination.ip().is_multicast();
+        let source = self.source.or(specified(*bound.ip()));
+        // The kernel routes a group through the interface that has the source address.
+        let route_source = if is_multicast { options.multicast_source.or(source) } else { source };
+        let next_hop = device.next_hop(output, now, Route { source: route_source, destination: *destination.ip() })?;
+
+        let needs_local_copy = next_hop.has_local_members && options.multicast_loop;
+        if needs_local_copy || IP_HEADERS_LEN + flow.largest > next_hop.mtu {
+            return None;
+        }
+        Some(Headers {
+            source_mac: next_hop.source_mac,
+            destination_mac: next_hop.mac,
+            source: SocketAddrV4::new(source.unwrap_or(next_hop.source), bound.port()),
+            destination,
+            ttl: if is_multicast { options.multicast_ttl } else { options.ttl }?,
+            dscp: self.dscp,
+        })
+    }
+
+    fn options(&mut self, now: Instant) -> Option<IpOptions> {
+        if now >= self.options_expire_at {
+            self.options = IpOptions::of(&self.socket).ok();
+            self.options_expire_at = now + OPTIONS_LIFETIME;
+        }
+        self.options
+    }
+
+    fn count(&mut self, is_queued: bool, len: usize) {
+        if !is_queued {
+            self.counters.datagrams_dropped_send_buffer_full += 1;
+            return;
+        }
+        self.counters.ring_transmitted_datagrams += 1;
+        self.counters.transmitted_datagrams += 1;
+        self.counters.transmitted_buffers += 1;
+        self.counters.transmitted_bytes += len as u64;
+    }
+}
+
+/// The options of a socket that affect its IPv4 headers and routes.
+#[derive(Clone, Copy, Debug)]
+struct IpOptions {
+    /// `None` if it is 0, which keeps datagrams on this host.
+    ttl: Option<u8>,
+    multicast_ttl: Option<u8>,
+    multicast_loop: bool,
+    multicast_source: Option<Ipv4Addr>,
+}
+
+impl IpOptions {
+    fn of(socket: &UdpSocket) -> io::Result<Self> {
+        let nonzero = |ttl: u32| u8::try_from(ttl).ok().filter(|ttl| *ttl > 0);
+        Ok(Self {
+            ttl: nonzero(socket.ttl()?),
+            multicast_ttl: nonzero(socket.multicast_ttl_v4()?),
+            multicast_loop: socket.multicast_loop_v4()?,
+            multicast_source: specified(SockRef::from(socket).multicast_if_v4()?),
+        })
+    }
+}
+
+fn specified(ip: Ipv4Addr) -> Option<Ipv4Addr> {
+    if ip.is_unspecified() { None } else { Some(ip) }
+}
+
+#[derive(Debug, Default)]
+struct Flow {
+    /// The length of the largest datagram.
+    largest: usize,
+    /// The length of the datagrams in the current run. `None` once a shorter one has ended it.
+    segment: Option<usize>,
+    run: usize,
+    longest_run: usize,
+    path: Path,
+}
+
+impl Flow {
+    /// Follows the kernel's rule for GSO: all datagrams of a run have one length, but the last may be shorter.
+    fn add(&mut self, len: usize) {
+        match self.segment {
+            Some(segment) if (1..=segment).contains(&len) => {
+                self.run += 1;
+                if len < segment {
+                    self.segment = None;
+                }
+            }
+            _ => {
+                self.run = 1;
+                self.segment = Some(len);
+            }
+        }
+        self.longest_run = self.longest_run.max(self.run);
+        self.largest = self.largest.max(len);
+    }
+}
+
+#[derive(Debug, Default)]
+enum Path {
+    #[default]
+    Undecided,
+    Ring(Headers),
+    Socket,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_run_ends_with_its_first_shorter_datagram() {
+        let longest_run = |lengths: &[usize]| {
+            let mut flow = Flow::default();
+            lengths.iter().for_each(|len| flow.add(*len));
+            flow.longest_run
+        };
+        assert_eq!(longest_run(&[1400, 1400, 200, 200]), 3);
+        assert_eq!(longest_run(&[300, 200, 100]), 2);
+        assert_eq!(longest_run(&[100, 200, 300]), 1);
+        assert_eq!(longest_run(&[0, 0, 0]), 1);
+    }
+}

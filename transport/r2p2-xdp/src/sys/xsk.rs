@@ -1,0 +1,204 @@
+//! AF_XDP sockets and their frames.
+//!
+//! Each queue of the interface has one UMEM, the memory for its frames. It belongs to a socket that only
+//! transmits, and all receiving sockets of that queue share it.
+//!
+//! # Invariant
+//! The offset of each frame is in exactly one place: in a ring, with the kernel, in the transmitter's
+//! free list, or in a call of this module that has taken it from one of those. Only that call may
+//! access the frame, and the reference that it lends out ends before it passes the offset on.
+
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use memmap2::{Advice, MmapMut, MmapRaw};
+use rustix::io::Errno;
+use rustix::net::xdp::{
+    self, SocketAddrXdp, SocketAddrXdpFlags, SocketAddrXdpWithSharedUmem, XdpUmemReg, XdpUmemRegFlags,
+};
+use rustix::net::{AddressFamily, SendFlags, SocketFlags, SocketType, sockopt};
+
+use super::ring::{Descriptor, Ring};
+
+/// The kernel's minimum. It puts 256 bytes of headroom before a received frame.
+const FRAME_SIZE: usize = 2048;
+/// The capacity of a receive ring, in frames.
+pub(crate) const RECEIVE_RING: u32 = 2048;
+/// The number of receive rings that can all be full without taking frames from each other.
+pub(crate) const ISOLATED_RINGS: u32 = 4;
+const RECEIVE_FRAMES: u32 = ISOLATED_RINGS * RECEIVE_RING;
+const TRANSMIT_FRAMES: u32 = 256;
+/// The locked memory of one queue, in bytes.
+pub(crate) const UMEM_SIZE: usize = (RECEIVE_FRAMES + TRANSMIT_FRAMES) as usize * FRAME_SIZE;
+
+fn socket() -> io::Result<OwnedFd> {
+    Ok(rustix::net::socket_with(AddressFamily::XDP, SocketType::RAW, SocketFlags::CLOEXEC, None)?)
+}
+
+/// One queue of an interface, with its UMEM.
+#[derive(Debug)]
+pub(crate) struct Queue {
+    socket: OwnedFd,
+    interface: u32,
+    number: u32,
+    umem: MmapRaw,
+    fill: Mutex<Ring<u64>>,
+}
+
+impl Queue {
+    /// Sets up the UMEM, which fails with `ENOBUFS` beyond the limit on locked memory.
+    pub(crate) fn new(interface: u32, number: u32) -> io::Result<(Arc<Self>, Transmitter)> {
+        let socket = socket()?;
+        let umem = MmapRaw::from(MmapMut::map_anon(UMEM_SIZE)?);
+        // A fork would have to copy all pinned pages.
+        umem.advise(Advice::DontFork)?;
+        // The kernel pins the pages, so it never writes to other memory, even after they are unmapped.
+        let registration = XdpUmemReg {
+            addr: umem.as_mut_ptr() as u64,
+            len: UMEM_SIZE as u64,
+            chunk_size: FRAME_SIZE as u32,
+            headroom: 0,
+            flags: XdpUmemRegFlags::empty(),
+            tx_metadata_len: 0,
+        };
+        sockopt::set_xdp_umem_reg(&socket, registration)?;
+
+        // The kernel publishes its index of the fill ring late, so that ring may seem fuller than it is.
+        let fill_capacity = 2 * RECEIVE_FRAMES;
+        sockopt::set_xdp_umem_fill_ring_size(&socket, fill_capacity)?;
+        sockopt::set_xdp_umem_completion_ring_size(&socket, TRANSMIT_FRAMES)?;
+        sockopt::set_xdp_tx_ring_size(&socket, 2 * TRANSMIT_FRAMES)?;
+        // The default holds fewer frames than the ring. With less than this, a burst only waits sooner.
+        _ = sockopt::set_socket_send_buffer_size_force(&socket, 2 * TRANSMIT_FRAMES as usize * FRAME_SIZE);
+
+        let offsets = sockopt::xdp_mmap_offsets(&socket)?;
+        let mut fill = Ring::map(socket.as_fd(), xdp::XDP_UMEM_PGOFF_FILL_RING, offsets.fr, fill_capacity)?;
+        let completed = Ring::map(socket.as_fd(), xdp::XDP_UMEM_PGOFF_COMPLETION_RING, offsets.cr, TRANSMIT_FRAMES)?;
+        let ring = Ring::map(socket.as_fd(), xdp::XDP_PGOFF_TX_RING, offsets.tx, 2 * TRANSMIT_FRAMES)?;
+
+        let mut frames = (0..UMEM_SIZE as u64).step_by(FRAME_SIZE);
+        let free = frames.by_ref().take(TRANSMIT_FRAMES as usize).collect();
+        frames.for_each(|offset| fill.push(offset));
+
+        let queue = Arc::new(Self { socket, interface, number, umem, fill: Mutex::new(fill) });
+        Ok((Arc::clone(&queue), Transmitter { queue, ring, completed, free }))
+    }
+
+    /// Takes over the queue. It may be called again after `EBUSY`.
+    pub(crate) fn bind(&self) -> io::Result<()> {
+        // Zero-copy mode has never been tested, because veth does not have it.
+        let address = SocketAddrXdp::new(SocketAddrXdpFlags::XDP_COPY, self.interface, self.number);
+        Ok(rustix::net::bind(&self.socket, &address)?)
+    }
+
+    /// Returns a pointer to `len` bytes of one frame.
+    fn bytes(&self, offset: u64, len: usize) -> *mut [u8] {
+        assert!(offset < UMEM_SIZE as u64 && len <= FRAME_SIZE - offset as usize % FRAME_SIZE);
+        std::ptr::slice_from_raw_parts_mut(self.umem.as_mut_ptr().wrapping_add(offset as usize), len)
+    }
+}
+
+/// A socket that receives frames from one queue.
+#[derive(Debug)]
+pub(crate) struct Receiver {
+    socket: OwnedFd,
+    queue: Arc<Queue>,
+    ring: Ring<Descriptor>,
+}
+
+impl Receiver {
+    /// Opens a socket on a queue that is [bound](Queue::bind).
+    pub(crate) fn new(queue: &Arc<Queue>) -> io::Result<Self> {
+        let socket = socket()?;
+        sockopt::set_xdp_rx_ring_size(&socket, RECEIVE_RING)?;
+        let offsets = sockopt::xdp_mmap_offsets(&socket)?;
+        let ring = Ring::map(socket.as_fd(), xdp::XDP_PGOFF_RX_RING, offsets.rx, RECEIVE_RING)?;
+
+        let addr = SocketAddrXdp::new(SocketAddrXdpFlags::XDP_SHARED_UMEM, queue.interface, queue.number);
+        rustix::net::bind(&socket, &SocketAddrXdpWithSharedUmem { addr, shared_umem_fd: queue.socket.as_fd() })?;
+        Ok(Self { socket, queue: Arc::clone(queue), ring })
+    }
+
+    #[inline]
+    pub(crate) fn has_frames(&self) -> bool {
+        self.ring.len() > 0
+    }
+
+    /// Passes up to `budget` frames to `handle`, and returns their number.
+    #[inline]
+    pub(crate) fn receive(&mut self, budget: usize, mut handle: impl FnMut(&[u8])) -> usize {
+        if !self.has_frames() {
+            return 0;
+        }
+
+        let mut fill = self.queue.fill.lock().unwrap_or_else(PoisonError::into_inner);
+        for taken in 0..budget {
+            let Some(Descriptor { offset, len, .. }) = self.ring.pop() else { return taken };
+            // SAFETY: the frame is ours until it is in the fill ring, and `handle` cannot keep the slice.
+            handle(unsafe { &*self.queue.bytes(offset, len as usize) });
+            fill.push(offset - offset % FRAME_SIZE as u64);
+        }
+        budget
+    }
+
+    /// Returns how many frames the kernel has dropped, because this ring was full or no frame was free.
+    pub(crate) fn dropped(&self) -> u64 {
+        sockopt::xdp_statistics(&self.socket).map_or(0, |stats| stats.rx_dropped + stats.rx_ring_full.unwrap_or(0))
+    }
+}
+
+impl AsFd for Receiver {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.socket.as_fd()
+    }
+}
+
+/// Sends frames on one queue.
+#[derive(Debug)]
+pub(crate) struct Transmitter {
+    queue: Arc<Queue>,
+    ring: Ring<Descriptor>,
+    completed: Ring<u64>,
+    free: Vec<u64>,
+}
+
+impl Transmitter {
+    /// Queues a frame, unless none is free. `write` fills the buffer, and returns the frame's length.
+    #[inline]
+    pub(crate) fn push(&mut self, write: impl FnOnce(&mut [u8]) -> usize) -> bool {
+        if self.free.is_empty() {
+            self.reclaim();
+        }
+        let Some(offset) = self.free.pop() else { return false };
+
+        // SAFETY: the frame is ours until it is in the ring, and `write` cannot keep the slice.
+        let len = write(unsafe { &mut *self.queue.bytes(offset, FRAME_SIZE) });
+        // The kernel would never return a frame with an invalid length.
+        assert!((1..=FRAME_SIZE).contains(&len));
+        self.ring.push(Descriptor { offset, len: len as u32, options: 0 });
+        true
+    }
+
+    /// Returns the number of frames that the driver has not taken yet.
+    #[inline]
+    pub(crate) fn queued(&self) -> u32 {
+        self.ring.len()
+    }
+
+    /// Asks the kernel to pass the next 32 frames to the driver.
+    ///
+    /// `AGAIN` means that frames are left, and `BUSY` that the driver has dropped one.
+    #[inline]
+    pub(crate) fn kick(&mut self) -> Result<(), Errno> {
+        let result = rustix::net::send(&self.queue.socket, &[], SendFlags::DONTWAIT);
+        self.reclaim();
+        result.map(drop)
+    }
+
+    fn reclaim(&mut self) {
+        while let Some(offset) = self.completed.pop() {
+            self.free.push(offset);
+        }
+    }
+}
