@@ -98,14 +98,20 @@ impl Datapath for Xdp {
     fn receive(&mut self, socket: SocketId, budget: usize, batch: &mut ReceiveBatch) -> io::Result<usize> {
         let Some(input) = &mut self.inputs[socket.0] else { return self.linux.receive(socket, budget, batch) };
 
-        // The socket comes first, because full rings would otherwise starve it.
-        let mut taken = 0;
+        if !input.has_frames() {
+            let taken = self.linux.receive(socket, budget, batch)?;
+            input.socket = SocketState::after_read(taken, budget);
+            return Ok(taken);
+        }
         if input.socket == SocketState::Empty {
             input.socket = SocketState::Unknown;
-        } else {
-            taken = self.linux.receive(socket, budget, batch)?;
-            input.socket = if taken < budget { SocketState::Unknown } else { SocketState::Readable };
+            return Ok(input.receive(self.clock, socket, budget, batch));
         }
+
+        // Both may be flooded, so each gets half of the budget, and what the other leaves.
+        let mut taken = input.receive(self.clock, socket, budget / 2, batch);
+        taken += self.linux.receive(socket, budget - taken, batch)?;
+        input.socket = SocketState::after_read(taken, budget);
         Ok(taken + input.receive(self.clock, socket, budget.saturating_sub(taken), batch))
     }
 
@@ -213,6 +219,12 @@ enum SocketState {
     Readable,
     /// There was no wait since the last read.
     Unknown,
+}
+
+impl SocketState {
+    fn after_read(taken: usize, budget: usize) -> Self {
+        if taken < budget { Self::Unknown } else { Self::Readable }
+    }
 }
 
 impl Input {

@@ -338,9 +338,7 @@ impl Device {
             let mut output = self.output();
             output.next_hops.expire(now);
             // A stalled driver may have left frames, and no other datagram may come to push them out.
-            if output.transmitter.queued() > 0 {
-                _ = output.transmitter.kick();
-            }
+            _ = output.transmitter.flush();
         }
     }
 

@@ -1,7 +1,9 @@
 //! Transmission: the choice between the ring and the socket.
 //!
 //! In each batch, all datagrams from one socket to one receiver, a *flow*, take the same path. Both paths
-//! hand their datagrams to the kernel before `transmit` returns, so flows keep their order.
+//! hand their datagrams to the kernel before `transmit` returns, so flows keep their order up to there.
+//! The ring skips the qdisc, though. While that has a backlog, a frame can overtake an earlier batch that
+//! used the socket, which to the receiver is like reordering in the network.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4, UdpSocket};
@@ -12,8 +14,7 @@ use ahash::AHashMap;
 use etherparse::IpDscp;
 use r2p2::{Address, Instant};
 use r2p2_udp::{Outgoing, Sender, SocketCounters, SocketId, SocketOptions, TransmitBatch};
-use rustix::io::Errno;
-use socket2::SockRef;
+use socket2::{SockRef, Type};
 
 use crate::device::{Device, Output, lock};
 use crate::frame::{Headers, IP_HEADERS_LEN};
@@ -28,6 +29,11 @@ const OPTIONS_LIFETIME: Duration = Duration::from_millis(100);
 
 /// Returns the IPv4 address on which a socket receives from any sender, or `None` if it cannot use rings.
 pub(crate) fn bound_address(socket: &UdpSocket) -> Option<SocketAddrV4> {
+    // The router also has a raw socket.
+    if SockRef::from(socket).r#type().ok()? != Type::DGRAM {
+        return None;
+    }
+
     let address = match socket.local_addr().ok()? {
         SocketAddr::V4(address) => address,
         SocketAddr::V6(address) if address.ip().is_unspecified() && !SockRef::from(socket).only_v6().ok()? => {
@@ -86,9 +92,13 @@ impl XdpSender {
 
             let push = |output: &mut Output| output.transmitter().push(|buffer| headers.write(packet, buffer));
             let mut is_queued = push(&mut output);
-            if !is_queued {
+            while !is_queued {
                 self.flush(&mut output, give_up_at, &mut port.counters);
+                // A network card returns frames only after it has sent them.
                 is_queued = push(&mut output);
+                if self.device.clock().now() >= give_up_at {
+                    break;
+                }
             }
             port.count(is_queued, packet.len());
             last_socket = Some(*socket);
@@ -104,10 +114,10 @@ impl XdpSender {
     /// errors count for the socket that has queued the last one.
     fn flush(&self, output: &mut Output, give_up_at: Instant, counters: &mut SocketCounters) {
         let transmitter = output.transmitter();
-        while let queued @ 1.. = transmitter.queued() {
-            match transmitter.kick() {
-                Ok(()) | Err(Errno::AGAIN | Errno::INTR) => {}
-                Err(Errno::BUSY) => counters.datagrams_dropped_send_buffer_full += 1,
+        loop {
+            let queued = transmitter.queued();
+            match transmitter.flush() {
+                Ok(dropped) => counters.datagrams_dropped_send_buffer_full += dropped,
                 // The interface is down or gone. The monitor notices that, and leaves the routes to the sockets.
                 Err(_) => {
                     counters.transmit_errors += 1;
@@ -115,7 +125,8 @@ impl XdpSender {
                 }
             }
 
-            if transmitter.queued() == queued && self.device.clock().now() >= give_up_at {
+            let left = transmitter.queued();
+            if left == 0 || left == queued && self.device.clock().now() >= give_up_at {
                 return;
             }
         }

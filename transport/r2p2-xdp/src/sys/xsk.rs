@@ -28,7 +28,7 @@ pub(crate) const RECEIVE_RING: u32 = 2048;
 /// The number of receive rings that can all be full without taking frames from each other.
 pub(crate) const ISOLATED_RINGS: u32 = 4;
 const RECEIVE_FRAMES: u32 = ISOLATED_RINGS * RECEIVE_RING;
-const TRANSMIT_FRAMES: u32 = 256;
+const TRANSMIT_FRAMES: u32 = 512;
 /// The locked memory of one queue, in bytes.
 pub(crate) const UMEM_SIZE: usize = (RECEIVE_FRAMES + TRANSMIT_FRAMES) as usize * FRAME_SIZE;
 
@@ -186,14 +186,23 @@ impl Transmitter {
         self.ring.len()
     }
 
-    /// Asks the kernel to pass the next 32 frames to the driver.
-    ///
-    /// `AGAIN` means that frames are left, and `BUSY` that the driver has dropped one.
+    /// Passes the queued frames to the driver, as far as it takes them. Returns how many it has dropped.
     #[inline]
-    pub(crate) fn kick(&mut self) -> Result<(), Errno> {
-        let result = rustix::net::send(&self.queue.socket, &[], SendFlags::DONTWAIT);
+    pub(crate) fn flush(&mut self) -> io::Result<u64> {
+        const FRAMES_PER_CALL: u32 = 32;
+
+        // Before Linux 6.17, a call that stops at its limit does not publish its progress. So the number
+        // of calls cannot depend on that.
+        let mut dropped = 0;
+        for _ in 0..self.queued().div_ceil(FRAMES_PER_CALL) {
+            match rustix::net::send(&self.queue.socket, &[], SendFlags::DONTWAIT) {
+                Ok(_) | Err(Errno::AGAIN | Errno::INTR) => {}
+                Err(Errno::BUSY) => dropped += 1,
+                Err(error) => return Err(error.into()),
+            }
+        }
         self.reclaim();
-        result.map(drop)
+        Ok(dropped)
     }
 
     fn reclaim(&mut self) {

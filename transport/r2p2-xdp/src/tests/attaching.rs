@@ -60,7 +60,7 @@ fn the_limit_on_locked_memory_is_named() {
         drop_capabilities(CapabilitySet::IPC_LOCK);
         error("eth0")
     });
-    assert!(error.contains("66 MiB of locked memory") && error.contains("LimitMEMLOCK"), "{error}");
+    assert!(error.contains("68 MiB of locked memory") && error.contains("LimitMEMLOCK"), "{error}");
 }
 
 #[test]

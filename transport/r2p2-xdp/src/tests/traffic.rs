@@ -4,7 +4,7 @@ use std::net::{Ipv4Addr, Ipv6Addr};
 
 use bytes::Bytes;
 use r2p2::Address;
-use r2p2_udp::{Provider, SocketId, TransmitBatch};
+use r2p2_udp::{Provider, ReceiveBatch, SocketId, TransmitBatch};
 
 use super::{FIRST, GROUP, PORT, Peer, address, at, bind, clock, join, network, until, xdp};
 use crate::sys::xsk::RECEIVE_RING;
@@ -116,6 +116,24 @@ fn a_flood_of_one_port_takes_no_frames_from_another() {
     assert_eq!(node.poll(FIRST).len(), RECEIVE_RING as usize);
     assert_eq!(node.counters().ring_received_datagrams - before, u64::from(RECEIVE_RING));
     assert!(node.counters().datagrams_dropped_kernel > FLOOD / 2);
+}
+
+#[test]
+fn a_socket_and_its_ring_share_the_budget() {
+    let Some((_switch, [host, other])) = network(1) else { return };
+    let mut node = Peer::xdp(&host);
+    let mut remote = Peer::kernel(&other);
+    let mut local = host.run(|| Peer::open(&Provider::default(), [bind((address(1), 0))]));
+    remote.send(at(1), &[b"resolves the neighbour"]);
+    node.expect(FIRST, b"resolves the neighbour");
+
+    for _ in 0..100 {
+        remote.send(at(1), &[b"remote"]);
+        local.send(at(1), &[b"local"]);
+    }
+    let mut batch = ReceiveBatch::new();
+    assert_eq!(node.0.receive(FIRST, 20, &mut batch).unwrap(), 20);
+    assert_eq!(batch.iter().filter(|received| received.bytes == b"remote").count(), 10);
 }
 
 #[test]
