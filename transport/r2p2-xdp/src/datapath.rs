@@ -6,7 +6,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use r2p2::{Address, Instant, Recurring};
-use r2p2_udp::linux::{Linux, Watched};
+use r2p2_udp::linux::{Linux, Peek, Watched};
 use r2p2_udp::{
     Clock, Datapath, ReceiveBatch, Received, Sender, Setup, SetupError, SocketCounters, SocketId, TransmitBatch, Wake,
     Waker,
@@ -19,7 +19,9 @@ use crate::sender::{Port, XdpSender, bound_address};
 use crate::sys::xsk::{RECEIVE_RING, Receiver};
 
 /// How long the sockets may go unchecked while the rings keep the thread busy.
-const SOCKET_POLL_INTERVAL: Duration = Duration::from_micros(100);
+const BUSY_POLL_INTERVAL: Duration = Duration::from_micros(100);
+/// The same while the thread spins on empty rings.
+const IDLE_POLL_INTERVAL: Duration = Duration::from_micros(10);
 /// How often the rings are checked for overflows.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// How far a timestamp may precede the last read that emptied its ring. The program stamps a frame before
@@ -33,7 +35,7 @@ pub(crate) struct Xdp {
     linux: Linux,
     sender: Arc<XdpSender>,
     clock: Clock,
-    poll_at: Instant,
+    polled_at: Instant,
     report_at: Instant,
     advice: Option<String>,
 }
@@ -75,7 +77,7 @@ impl Xdp {
         }
 
         let sender = Arc::new(XdpSender::new(device, linux.sender(), ports));
-        Ok(Self { inputs, linux, sender, clock, poll_at: Instant::ZERO, report_at: Instant::ZERO, advice })
+        Ok(Self { inputs, linux, sender, clock, polled_at: Instant::ZERO, report_at: Instant::ZERO, advice })
     }
 
     fn report_overflows(&mut self, now: Instant) {
@@ -120,25 +122,34 @@ impl Datapath for Xdp {
     }
 
     fn wait(&mut self, deadline: Option<Instant>) -> io::Result<Wake> {
-        let has_frames = self.inputs.iter().flatten().any(|input| !input.is_deferred && input.has_frames());
-        if has_frames && self.clock.now() < self.poll_at {
-            for input in self.inputs.iter_mut().flatten().filter(|input| input.socket == SocketState::Unknown) {
-                input.socket = SocketState::Empty;
-            }
-            return Ok(if self.linux.take_wake_up() { Wake::Woken } else { Wake::Readable });
-        }
+        let mut peeked = Peek::Poll;
+        let mut peeked_at = Instant::ZERO;
+        let wake = self.linux.wait_with(deadline, |now| {
+            let has_frames = self.inputs.iter().flatten().any(|input| !input.is_deferred && input.has_frames());
+            let interval = if has_frames { BUSY_POLL_INTERVAL } else { IDLE_POLL_INTERVAL };
+            peeked_at = now;
+            peeked = if now >= self.polled_at + interval {
+                self.polled_at = now;
+                Peek::Poll
+            } else if has_frames {
+                Peek::Ready
+            } else {
+                Peek::Idle
+            };
+            peeked
+        })?;
 
-        let wake = self.linux.wait(deadline)?;
         for (index, input) in self.inputs.iter_mut().enumerate() {
             let Some(input) = input else { continue };
-            input.socket =
-                if self.linux.readable(SocketId(index)) { SocketState::Readable } else { SocketState::Empty };
+            let is_readable = match peeked {
+                Peek::Ready => input.socket == SocketState::Readable,
+                Peek::Idle | Peek::Poll => self.linux.readable(SocketId(index)),
+            };
+            input.socket = if is_readable { SocketState::Readable } else { SocketState::Empty };
         }
 
-        let now = self.clock.now();
-        self.poll_at = now + SOCKET_POLL_INTERVAL;
-        if now >= self.report_at {
-            self.report_overflows(now);
+        if peeked_at >= self.report_at {
+            self.report_overflows(peeked_at);
         }
         Ok(wake)
     }

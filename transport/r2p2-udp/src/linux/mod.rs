@@ -59,6 +59,17 @@ pub struct Linux {
 #[derive(Clone, Copy, Debug)]
 pub struct Watched(usize);
 
+/// What [`Linux::wait_with`] does next.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Peek {
+    /// Return without a system call. [`Datapath::readable`] then still shows the result of the last poll.
+    Ready,
+    /// Spin without a system call, or block if the time for spinning is over.
+    Idle,
+    /// Ask the kernel about all descriptors.
+    Poll,
+}
+
 impl Linux {
     /// Opens the datapath. When it waits for packets, it first spins and then blocks. The spin time
     /// adapts and may shrink to zero; on a single core it is always zero. With a spin time of
@@ -103,23 +114,49 @@ impl Linux {
         self.poller.ignore(watched.0, fd, deferred && self.spin.is_paused());
     }
 
-    /// Consumes a pending wake-up without a system call. Returns whether there was one.
-    pub fn take_wake_up(&mut self) -> bool {
-        self.sleeper.take()
+    /// Does the same as [`Datapath::wait`], but lets `peek` look at the caller's own queues, first and in
+    /// each round of spinning. It gets the current time.
+    ///
+    /// # Errors
+    /// If the system cannot wait for the sockets.
+    #[inline]
+    pub fn wait_with(&mut self, deadline: Option<Instant>, peek: impl FnMut(Instant) -> Peek) -> io::Result<Wake> {
+        let start = self.clock.now();
+        self.losses.report(start, self.sockets.all().iter().map(|socket| (socket.plain(), socket.counters())));
+        let wake = self.wait_until(start, deadline, peek)?;
+        if !self.spin.is_paused() {
+            self.spin.learn(self.clock.now().since(start), wake != Wake::Deadline);
+        }
+        Ok(wake)
     }
 
-    fn wait_until(&mut self, start: Instant, deadline: Option<Instant>) -> io::Result<Wake> {
+    fn wait_until(
+        &mut self,
+        start: Instant,
+        deadline: Option<Instant>,
+        mut peek: impl FnMut(Instant) -> Peek,
+    ) -> io::Result<Wake> {
         let spin_end = (start + self.spin.begin(start)).min(deadline.unwrap_or(Instant::FAR_FUTURE));
         let mut now = start;
-        while now < spin_end {
+        loop {
+            let peeked = peek(now);
+            if peeked == Peek::Ready {
+                return Ok(if self.sleeper.take() { Wake::Woken } else { Wake::Readable });
+            }
+            if now >= spin_end {
+                break;
+            }
+
             if self.sleeper.take() {
                 self.poller.forget();
                 return Ok(Wake::Woken);
             }
-            match self.poller.poll() {
-                Ok(true) => return Ok(self.awake()),
-                Err(error) if error.kind() != io::ErrorKind::Interrupted => return Err(error),
-                Ok(false) | Err(_) => {}
+            if peeked == Peek::Poll {
+                match self.poller.poll() {
+                    Ok(true) => return Ok(self.awake()),
+                    Err(error) if error.kind() != io::ErrorKind::Interrupted => return Err(error),
+                    Ok(false) | Err(_) => {}
+                }
             }
             std::hint::spin_loop();
             now = self.clock.now();
@@ -226,13 +263,7 @@ impl Datapath for Linux {
     }
 
     fn wait(&mut self, deadline: Option<Instant>) -> io::Result<Wake> {
-        let start = self.clock.now();
-        self.losses.report(start, self.sockets.all().iter().map(|socket| (socket.plain(), socket.counters())));
-        let wake = self.wait_until(start, deadline)?;
-        if !self.spin.is_paused() {
-            self.spin.learn(self.clock.now().since(start), wake != Wake::Deadline);
-        }
-        Ok(wake)
+        self.wait_with(deadline, |_| Peek::Poll)
     }
 
     fn waker(&self) -> Waker {
