@@ -21,6 +21,7 @@ use r2p2::Address;
 use r2p2_udp::Provider;
 use serde::Serialize;
 
+use super::datapaths::Datapaths;
 use super::load::LoadArgs;
 use super::placement::PlacementArgs;
 
@@ -154,6 +155,15 @@ impl System {
         Ok(Self { name: name(&cluster.config), target, cluster: Some(cluster) })
     }
 
+    /// Makes the load generator use the client datapath of `datapaths`.
+    pub(crate) fn with_clients(mut self, datapaths: &Datapaths) -> Self {
+        if let Target::Cluster(options) = &mut self.target {
+            **options = datapaths.for_load((**options).clone());
+        }
+        self.name += &datapaths.name_suffix();
+        self
+    }
+
     /// The running cluster of a configuration.
     pub(crate) fn running(path: &Path, load: &LoadArgs) -> Result<Self, Failure> {
         let config = hovercraft_commands::command::load_config(path)?;
@@ -193,7 +203,9 @@ impl System {
         let aggregator = self.cluster.as_ref().and_then(|cluster| cluster.aggregator.as_ref());
         let aggregator = aggregator.and_then(|aggregator| process::processor_time(aggregator.pid()).ok());
         let ids: Vec<u16> = options.nodes.iter().map(|(id, _)| id.0).collect();
-        let options = ClientOptions { timeout: STATUS_TIMEOUT, ..options.clone() };
+        // The load may bypass the kernel, but a status request should not set up rings during the measurement.
+        let options = self.cluster.as_ref().map_or_else(|| options.clone(), LocalCluster::client_options);
+        let options = ClientOptions { timeout: STATUS_TIMEOUT, ..options };
         let reports: Vec<StatusReport> = local::ask_all(&options, &ids).into_iter().filter_map(Result::ok).collect();
         let leader = local::leader_of(&reports);
         Usage { answered, leader, ids, times, aggregator, reports }
@@ -235,10 +247,12 @@ pub(super) fn name(config: &ClusterConfig) -> String {
         durability => format!(", {}", durability.name()),
     };
     let insecure = if config.insecure { ", insecure" } else { "" };
-    let is_portable = Provider::named(&config.datapath).is_ok_and(|provider| provider.name() == Provider::PORTABLE);
-    let portable = if is_portable { ", portable" } else { "" };
+    let datapath = match Provider::named(&config.datapath).map(|provider| provider.name()) {
+        Ok(name) if name == Provider::PORTABLE || config.datapath != Provider::AUTO => format!(", {name}"),
+        _ => String::new(),
+    };
     let random = if config.replier_choice == ReplierChoice::Random { ", random" } else { "" };
-    format!("{}{by}, N = {}{kept}{insecure}{portable}{random}", config.mode.name(), config.nodes.len())
+    format!("{}{by}, N = {}{kept}{insecure}{datapath}{random}", config.mode.name(), config.nodes.len())
 }
 
 /// Resource usage and counters of the nodes at one point in time.

@@ -18,6 +18,9 @@ use r2p2_udp::Clock;
 
 use super::kind::Kind;
 use super::phases::FailoverPhases;
+use crate::datapaths::{Datagrams, Datapaths, RingShare, expect_rings};
+use crate::hosted;
+use crate::network::Network;
 use crate::placement::PlacementArgs;
 use crate::system::{self, GroupArgs};
 
@@ -36,7 +39,11 @@ pub(super) const INTERRUPTED: &str = "interrupted";
 
 /// A cluster under test, and the elections that its nodes have won.
 pub(super) struct Group<'a> {
+    // Fields are dropped in this order: the processes before their network.
     pub(super) cluster: LocalCluster,
+    /// `None` if the cluster runs on the loopback interface.
+    network: Option<Network>,
+    datapaths: Option<&'a Datapaths>,
     pub(super) options: ClientOptions,
     placement: &'a PlacementArgs,
     events: &'a Events,
@@ -47,19 +54,61 @@ pub(super) struct Group<'a> {
 }
 
 impl<'a> Group<'a> {
+    /// Starts a cluster that runs `service`. With `datapaths`, each process gets its own host.
     pub(super) fn start(
         group: GroupArgs,
-        node: NodeCommand,
+        datapaths: Option<&'a Datapaths>,
+        service: &'static str,
         placement: &'a PlacementArgs,
         events: &'a Events,
         clock: Clock,
     ) -> Result<Self, Failure> {
-        let started = system::start_cluster(group, node, placement, events)?;
+        let network = datapaths.map(|datapaths| hosted::network(group, datapaths, None)).transpose()?;
+        let started = match network.as_ref().zip(datapaths) {
+            Some((network, datapaths)) => {
+                let mut cluster = hosted::start(network, group, datapaths, service, placement)?;
+                cluster.wait_ready(events)?.map(|_| cluster)
+            }
+            None => system::start_cluster(group, NodeCommand::Own(service), placement, events)?,
+        };
         let cluster = started.ok_or_else(interrupted)?;
-        let options = ClientOptions { spin: placement.spin(), ..cluster.client_options() };
+
+        let service = Some(service.to_owned());
+        let options = ClientOptions { spin: placement.spin(), service, ..cluster.client_options() };
         let operator = Operator::connect(&ClientOptions { spin: Duration::ZERO, ..options.clone() })
             .map_err(|error| Failure::new(error.to_string()))?;
-        Ok(Self { cluster, options, placement, events, clock, operator, won: BTreeMap::new() })
+        Ok(Self { cluster, network, datapaths, options, placement, events, clock, operator, won: BTreeMap::new() })
+    }
+
+    /// Name in tables and charts.
+    pub(super) fn name(&self) -> String {
+        let clients = self.datapaths.map(Datapaths::name_suffix).unwrap_or_default();
+        format!("{}{clients}", system::name(&self.cluster.config))
+    }
+
+    /// Options of the load generator's clients.
+    pub(super) fn load_options(&self) -> ClientOptions {
+        match self.datapaths {
+            Some(datapaths) => datapaths.for_load(self.options.clone()),
+            None => self.options.clone(),
+        }
+    }
+
+    /// The share of the rings at the nodes that answer, since they have started. `None` if their datapath has
+    /// no rings, or if none answers. Fails if they have mostly used their sockets.
+    pub(super) fn verify_rings(&self) -> Result<Option<RingShare>, Failure> {
+        let Some(datapaths) = self.datapaths else { return Ok(None) };
+        if !datapaths.servers()?.bypasses_kernel() {
+            return Ok(None);
+        }
+        let reports = self.cluster.reports();
+        if reports.is_empty() {
+            return Ok(None);
+        }
+
+        let share = Datagrams::of(reports.iter().flat_map(|report| &report.counters)).ring_share();
+        expect_rings("the nodes", share.received)?;
+        Ok(Some(share))
     }
 
     /// Undoes the last fault, and waits until the cluster is healthy. Then every node is a voter,
@@ -75,7 +124,12 @@ impl<'a> Group<'a> {
                 process.just_ended();
             }
             let cluster = &mut self.cluster;
-            self.placement.on_node_cores(|| cluster.start_missing().and_then(|()| cluster.start_roles()))??;
+            let mut restart =
+                || self.placement.on_node_cores(|| cluster.start_missing().and_then(|()| cluster.start_roles()))?;
+            match &self.network {
+                Some(network) => network.on_aggregator_host(restart)?,
+                None => restart()?,
+            }
             if let Some(leader) = self.healthy_leader() {
                 return Ok(leader);
             }

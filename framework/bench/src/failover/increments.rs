@@ -5,7 +5,6 @@ use history::linearizability::increments::Totals;
 use hovercraft_commands::any_app::{AnyApp, CounterRequests};
 use hovercraft_commands::catalog::catalog;
 use hovercraft_commands::output::Failure;
-use hovercraft_commands::processes::NodeCommand;
 use hovercraft_commands::requests::missing_requests;
 use hovercraft_measure::journal::{Entries, Source};
 use hovercraft_runtime::client::{Class, Client};
@@ -30,9 +29,10 @@ impl Load {
         counters.next().or_else(workload).ok_or_else(|| missing_requests("bench failover"))
     }
 
-    pub(super) fn node(self) -> NodeCommand {
+    /// Name of the service that executes the requests.
+    pub(super) fn service(self) -> &'static str {
         let (Self::Increments(app, _) | Self::Requests(app, _)) = self;
-        NodeCommand::Own(&app.name)
+        &app.name
     }
 
     /// Whether this load can detect writes that were lost or executed twice.

@@ -25,9 +25,10 @@ use self::increments::Load;
 use self::kind::Kind;
 use self::repetition::Plan;
 use self::report::Row;
+use super::datapaths::Datapaths;
 use super::placement::PlacementArgs;
-use super::progress;
-use super::system::{self, GroupArgs};
+use super::system::GroupArgs;
+use super::{hosted, progress};
 
 /// Measure how long clients get no reply when the leader fails, over many repetitions.
 ///
@@ -71,6 +72,11 @@ pub struct Args {
     pause_ms: u64,
     #[command(flatten)]
     group: GroupArgs,
+    /// Use this datapath, and give each process its own network namespace; needs root.
+    ///
+    /// Clients use the datapath of the nodes, unless their own follows a colon: xdp:linux.
+    #[arg(long, value_name = "NODES[:CLIENTS]", conflicts_with = "portable")]
+    datapath: Option<Datapaths>,
     /// Cores of the nodes and of the load.
     #[command(flatten)]
     placement: PlacementArgs,
@@ -95,12 +101,15 @@ pub fn run(args: &Args) -> Result<ExitCode, Failure> {
         return Err(Failure::usage("only mode hovercraft++ has an aggregator")
             .todo("Add --mode hovercraft++, or remove `aggregator` from --kinds."));
     }
+    if let Some(datapaths) = &args.datapath {
+        check_datapaths(datapaths)?;
+    }
     let machine = Machine::this();
     let events = Events::listen()?;
     let clock = Clock::new();
     let load = Load::of_program()?;
-    let mut group = Group::start(args.group, load.node(), &args.placement, &events, clock)?;
-    let name = system::name(&group.cluster.config);
+    let mut group = Group::start(args.group, args.datapath.as_ref(), load.service(), &args.placement, &events, clock)?;
+    let name = group.name();
     let plan =
         Plan { load, clock, rate: args.rate, pause: Duration::from_millis(args.pause_ms), placement: &args.placement };
     let bar = progress::bar(name.clone());
@@ -129,6 +138,7 @@ pub fn run(args: &Args) -> Result<ExitCode, Failure> {
     }
     bar.clear();
     let hours = clock.now().since(begin).as_secs_f64() / 3600.0;
+    let rings = group.verify_rings()?;
     group.cluster.stop(&events);
 
     let rows: Vec<Row> = kinds.iter().map(|kind| Row::new(*kind, &all)).collect();
@@ -141,6 +151,7 @@ pub fn run(args: &Args) -> Result<ExitCode, Failure> {
             "rate_ops_s": args.rate,
             "pause_ms": args.pause_ms,
             "placement": args.placement.describe(),
+            "rings": rings,
             "good": is_good,
             "kinds": rows,
             "hours": hours,
@@ -163,9 +174,29 @@ pub fn run(args: &Args) -> Result<ExitCode, Failure> {
             say(parts);
         }
         say(format_args!("false alarms: {false_alarms} in {hours:.2} hours"));
+        if let Some(rings) = rings {
+            say(format_args!(
+                "rings: {:.1} % of the datagrams that the nodes received, {:.1} % of those they sent",
+                rings.received * 100.0,
+                rings.transmitted * 100.0
+            ));
+        }
         if load.counts() {
             say(report::increments_summary(&all));
         }
     }
     Ok(if is_good { ExitCode::SUCCESS } else { ExitCode::from(EXIT_FAILED) })
+}
+
+/// Fails if a datapath does not exist, or if this process cannot build the network of namespaces.
+fn check_datapaths(datapaths: &Datapaths) -> Result<(), Failure> {
+    hovercraft_platform::require_linux("--datapath").map_err(Failure::usage)?;
+    datapaths.servers()?;
+    datapaths.clients()?;
+    if hovercraft_platform::process::own_uid() != 0 {
+        return Err(Failure::new("--datapath needs root")
+            .means("It gives each process a network namespace, and removes them afterwards.")
+            .todo("Run the command with sudo, or leave out --datapath."));
+    }
+    hosted::check_tools(None)
 }

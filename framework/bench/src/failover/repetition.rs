@@ -74,7 +74,7 @@ impl Plan<'_> {
         let (journal, stop) = (Journal::default(), AtomicBool::new(false));
         let start = self.clock.now();
         let (fault, loaded) = std::thread::scope(|scope| {
-            let client = group.options.clone();
+            let client = group.load_options();
             let (journal, stop) = (&journal, &stop);
             let load = scope.spawn(move || {
                 let options = self.load(client, number);

@@ -10,6 +10,7 @@ use serde_json::{Value, json};
 use super::gains::{Gains, Measurement, Rounds};
 use super::resources::Resources;
 use super::testbed::Testbed;
+use crate::datapaths::Datapaths;
 use crate::load::LoadArgs;
 use crate::placement::PlacementArgs;
 use crate::progress;
@@ -21,6 +22,8 @@ use crate::trial::Bench;
 pub struct Experiment {
     /// The clusters that are compared with the unreplicated server.
     pub clusters: Vec<GroupArgs>,
+    /// Each cluster is measured on each of these, and the unreplicated server on the first.
+    pub datapaths: Vec<Datapaths>,
     /// Processor time and bandwidth of each node.
     pub resources: Resources,
     /// Operations and clients.
@@ -33,6 +36,13 @@ pub struct Experiment {
     pub rounds: u32,
 }
 
+/// A system of an experiment, and its runs so far.
+struct Subject<'a> {
+    group: GroupArgs,
+    datapaths: &'a Datapaths,
+    measurements: Vec<Measurement>,
+}
+
 impl Experiment {
     /// Rejects options that contradict each other, and a machine that cannot run the experiment.
     pub fn check(&self) -> Result<(), Failure> {
@@ -40,7 +50,9 @@ impl Experiment {
         if self.clusters.is_empty() {
             return Err(Failure::usage("--modes names no mode with replication").todo("Add one, such as hovercraft."));
         }
-        if self.resources.cpu_percent.or(self.resources.link_mbit).is_none() {
+        self.check_datapaths()?;
+        // CPU times per operation can be compared without any limit.
+        if self.resources.is_unlimited() && self.datapaths.len() < 2 {
             return Err(Failure::usage("neither --cpu nor --link limits the nodes")
                 .means("The result would show the limit of this machine.")
                 .todo("Add a limit, such as --link 100mbit."));
@@ -52,20 +64,50 @@ impl Experiment {
         Testbed::check(self.resources)
     }
 
+    fn check_datapaths(&self) -> Result<(), Failure> {
+        for datapaths in &self.datapaths {
+            datapaths.clients()?;
+            let servers = datapaths.servers()?;
+            if servers.bypasses_kernel() && self.resources.link_mbit.is_some() {
+                return Err(Failure::usage(format!("--link cannot limit nodes on the datapath `{}`", servers.name()))
+                    .means("Its datagrams bypass the kernel's traffic shaping, so it would get a faster link.")
+                    .todo("Leave out --link, and limit the nodes with --cpu."));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the unreplicated server, followed by each cluster on each datapath.
+    fn subjects(&self) -> Vec<Subject<'_>> {
+        let subject = |group, datapaths| Subject { group, datapaths, measurements: Vec::new() };
+        let server = GroupArgs::new(ModeArg::Unreplicated, 1, DurabilityArg::Memory);
+        let mut subjects = vec![subject(server, &self.datapaths[0])];
+        for &cluster in &self.clusters {
+            subjects.extend(self.datapaths.iter().map(|datapaths| subject(cluster, datapaths)));
+        }
+        subjects
+    }
+
     /// Measures each system once in each round, on a new testbed. Prints a line after each run.
+    ///
+    /// # Panics
+    /// If `datapaths` is empty.
     pub fn run(&self, events: &Events) -> Result<Gains, Failure> {
         let bench = Bench { load: &self.load, placement: &self.placement, events, demands: Demands::default() };
-        let server = GroupArgs::new(ModeArg::Unreplicated, 1, DurabilityArg::Memory);
-        let mut systems: Vec<(GroupArgs, Vec<Measurement>)> =
-            [&server].into_iter().chain(&self.clusters).map(|group| (*group, Vec::new())).collect();
+        let mut systems = self.subjects();
         let (mut run, runs) = (0, systems.len() * self.rounds as usize);
-        for _ in 0..self.rounds {
-            for (group, measurements) in &mut systems {
+        for round in 0..self.rounds {
+            // The kernel is still cleaning up after the previous run, so no system should always follow the same one.
+            let mut turns: Vec<_> = systems.iter_mut().collect();
+            if round % 2 == 1 {
+                turns.reverse();
+            }
+            for Subject { group, datapaths, measurements } in turns {
                 run += 1;
                 let name = format!("run {run} of {runs}");
                 let bar = progress::bar(&name);
                 bar.set_message("starting");
-                let measured = Testbed::start(*group, self.resources, &bench, &bar)
+                let measured = Testbed::start(*group, datapaths, self.resources, &bench, &bar)
                     .and_then(|testbed| testbed.measure(&bench, self.pace, &bar));
                 bar.clear();
                 let measurement = measured?;
@@ -74,12 +116,13 @@ impl Experiment {
                 measurements.push(measurement);
             }
         }
-        if systems[0].1.iter().all(|run| run.trial.rate == 0.0) {
+        if systems[0].measurements.iter().all(|run| run.trial.rate == 0.0) {
             return Err(Failure::new("the unreplicated server has answered no operation in time")
                 .means("There is nothing to compare the clusters with.")
                 .todo("Raise --duration, --cpu or --link, or lower the load."));
         }
-        Ok(Gains::new(systems.into_iter().map(|(group, measurements)| Rounds::new(group, measurements)).collect()))
+        let rounds = |system: Subject<'_>| Rounds::new(system.group, system.datapaths.clone(), system.measurements);
+        Ok(Gains::new(systems.into_iter().map(rounds).collect()))
     }
 
     /// Title of the chart.
@@ -91,7 +134,8 @@ impl Experiment {
     /// The experiment, its result and its warnings, for the terminal.
     pub fn text(&self, gains: &Gains) -> String {
         let warnings = gains.warnings().into_iter().map(|warning| format!("warning: {warning}"));
-        [self.describe(), gains.table().to_string()].into_iter().chain(warnings).collect::<Vec<_>>().join("\n\n")
+        let tables = [gains.table()].into_iter().chain(gains.datapath_table()).map(|table| table.to_string());
+        [self.describe()].into_iter().chain(tables).chain(warnings).collect::<Vec<_>>().join("\n\n")
     }
 
     /// Description of the experiment in two lines.

@@ -4,9 +4,11 @@ use hovercraft_commands::output::{Table, grouped};
 use hovercraft_core::config::Mode;
 use serde::Serialize;
 
+use super::comparison::{self, Comparison, Sample};
 use super::cost::Cost;
 use super::limit::{Limit, Utilization};
 use crate::chart::{self, ChartError, Labels};
+use crate::datapaths::Datapaths;
 use crate::spread::Spread;
 use crate::system::GroupArgs;
 use crate::trial::Trial;
@@ -20,6 +22,8 @@ pub(super) struct Measurement {
     pub(super) utilization: Utilization,
     pub(super) cost: Option<Cost>,
     #[serde(flatten)]
+    pub(super) sample: Sample,
+    #[serde(flatten)]
     pub(super) trial: Trial,
 }
 
@@ -29,6 +33,7 @@ pub struct Rounds {
     name: String,
     mode: &'static str,
     nodes: usize,
+    datapaths: Datapaths,
     /// Replies per second in each round.
     rates: Vec<f64>,
     /// Median utilization of each resource over the rounds.
@@ -54,23 +59,40 @@ pub struct Row {
     /// server's rate was zero in every round.
     gain: Option<Spread>,
     limit: Limit,
+    /// Costs, with their ratios to those of the same cluster on the first datapath.
+    comparison: Comparison,
     #[serde(flatten)]
     rounds: Rounds,
 }
 
 impl Rounds {
     /// Summarizes the runs on the system `group`, which are in the order of the rounds.
-    pub(super) fn new(group: GroupArgs, trials: Vec<Measurement>) -> Self {
+    pub(super) fn new(group: GroupArgs, datapaths: Datapaths, trials: Vec<Measurement>) -> Self {
         Self {
             name: trials.first().map_or_else(String::new, |run| run.trial.system.clone()),
             mode: Mode::from(group.mode).name(),
             nodes: group.nodes(),
+            datapaths,
             rates: trials.iter().map(|run| run.trial.rate).collect(),
             utilization: Utilization::median(&trials.iter().map(|run| run.utilization).collect::<Vec<_>>()),
             cost: Cost::median(&trials.iter().filter_map(|run| run.cost).collect::<Vec<_>>()),
             unanswered: trials.iter().map(|run| run.trial.timed_out + run.trial.refused + run.trial.failed).sum(),
             trials,
         }
+    }
+
+    fn samples(&self) -> Vec<Sample> {
+        self.trials.iter().map(|run| run.sample).collect()
+    }
+
+    /// Whether `other` is the same cluster on other datapaths.
+    fn is_variant_of(&self, other: &Self) -> bool {
+        self.mode == other.mode && self.nodes == other.nodes && self.datapaths != other.datapaths
+    }
+
+    /// Name of this system's series in the chart.
+    fn series(&self) -> String {
+        if self.datapaths.is_default() { self.mode.to_owned() } else { format!("{}, {}", self.mode, self.datapaths) }
     }
 }
 
@@ -108,12 +130,21 @@ impl Gains {
     /// Only rates of the same round are divided, because the speed of a shared machine drifts.
     pub fn new(systems: Vec<Rounds>) -> Self {
         let server = systems.first().map(|server| server.rates.clone()).unwrap_or_default();
-        let row = |rounds: Rounds| {
+        let mut rows: Vec<Row> = Vec::new();
+        for rounds in systems {
             let pairs = rounds.rates.iter().zip(&server).filter(|(_, server)| **server > 0.0);
             let gains: Vec<f64> = pairs.map(|(own, server)| own / server).collect();
-            Row { rate: Spread::of(&rounds.rates), gain: Spread::of(&gains), limit: rounds.utilization.limit(), rounds }
-        };
-        Self(systems.into_iter().map(row).collect())
+            let reference = rows.iter().find(|row| row.rounds.is_variant_of(&rounds));
+            let reference = reference.map(|row| row.rounds.samples()).unwrap_or_default();
+            rows.push(Row {
+                rate: Spread::of(&rounds.rates),
+                gain: Spread::of(&gains),
+                limit: rounds.utilization.limit(),
+                comparison: Comparison::new(&rounds.samples(), &reference),
+                rounds,
+            });
+        }
+        Self(rows)
     }
 
     /// The rows of all systems, beginning with the unreplicated server.
@@ -147,7 +178,7 @@ impl Gains {
         ];
         let mut table = Table::new(&head);
         let percent = |share: Option<f64>| or_dash(share.map(|share| format!("{:.0} %", share * 100.0)));
-        for Row { rate, gain, limit, rounds } in &self.0 {
+        for Row { rate, gain, limit, rounds, .. } in &self.0 {
             let Utilization { processor, link, generator, machine } = rounds.utilization;
             let result = [
                 rounds.name.clone(),
@@ -162,6 +193,16 @@ impl Gains {
         table
     }
 
+    /// The table that compares the datapaths. `None` if none was chosen.
+    pub(super) fn datapath_table(&self) -> Option<Table> {
+        if self.clusters().all(|row| row.rounds.datapaths.is_default()) {
+            return None;
+        }
+        let first = self.clusters().next()?.rounds.datapaths.to_string();
+        let rows: Vec<_> = self.clusters().map(|row| (row.name(), row.comparison)).collect();
+        Some(comparison::table(&first, &rows))
+    }
+
     /// One warning for each system whose rate may be below the capacity of its nodes.
     pub fn warnings(&self) -> Vec<String> {
         let warning = |(index, row): (usize, &Row)| {
@@ -172,20 +213,21 @@ impl Gains {
         self.0.iter().enumerate().filter_map(warning).collect()
     }
 
-    /// Draws the gain over the number of nodes, with one bar for each mode.
+    /// Draws the gain over the number of nodes, with one bar for each mode and datapath.
     pub(super) fn chart(&self, title: &str) -> Result<String, ChartError> {
         let (_, clusters) = self.0.split_first().ok_or(ChartError::Empty)?;
         let mut sizes: Vec<usize> = clusters.iter().map(|row| row.rounds.nodes).collect();
         sizes.sort_unstable();
         sizes.dedup();
         let mut series: Vec<(String, Vec<Option<f64>>)> = Vec::new();
-        for mode in clusters.iter().map(|row| row.rounds.mode) {
+        for name in clusters.iter().map(|row| row.rounds.series()) {
             let gain = |nodes: &usize| {
-                let row = clusters.iter().find(|row| (row.rounds.mode, row.rounds.nodes) == (mode, *nodes))?;
+                let row = clusters.iter().find(|row| row.rounds.nodes == *nodes && row.rounds.series() == name)?;
                 row.gain()
             };
-            if series.iter().all(|(name, _)| name != mode) {
-                series.push((mode.to_owned(), sizes.iter().map(gain).collect()));
+            if series.iter().all(|(other, _)| *other != name) {
+                let gains = sizes.iter().map(gain).collect();
+                series.push((name, gains));
             }
         }
         // A chart is often shown without the warnings of its run.
@@ -217,20 +259,68 @@ pub const fn nodes_axis(has_doubt_marks: bool) -> &'static str {
 /// Invented results, for the tests of this crate and of `hovercraft-lab`.
 #[doc(hidden)]
 pub mod invented {
-    use super::{Rounds, Utilization};
+    use super::{Datapaths, Rounds, Utilization};
 
     pub const SATURATED: Utilization = Utilization { processor: Some(1.0), link: None, generator: 0.3, machine: 0.5 };
 
     pub fn rounds(nodes: usize, rates: &[f64], utilization: Utilization) -> Rounds {
         let (name, rates) = (format!("N = {nodes}"), rates.to_vec());
-        Rounds { name, mode: "raft", nodes, rates, utilization, cost: None, unanswered: 0, trials: Vec::new() }
+        Rounds {
+            name,
+            mode: "raft",
+            nodes,
+            datapaths: Datapaths::default(),
+            rates,
+            utilization,
+            cost: None,
+            unanswered: 0,
+            trials: Vec::new(),
+        }
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use hovercraft_commands::args::{DurabilityArg, ModeArg};
+
     use super::invented::{SATURATED, rounds};
     use super::*;
+    use crate::datapaths::RingShare;
+    use crate::scale::bypass::Rings;
+
+    /// One run of a cluster that needs `nodes_us` per operation.
+    fn on_datapath(nodes: u16, datapaths: &str, nodes_us: f64, rings: Rings) -> Rounds {
+        let trial = Trial { system: format!("N = {nodes}, {datapaths}"), ..Trial::with_latency(Some(1.0), true) };
+        let sample = Sample { rate: trial.rate, nodes_us: Some(nodes_us), rings, ..Sample::default() };
+        let run = Measurement { utilization: SATURATED, cost: None, sample, trial };
+        Rounds::new(GroupArgs::new(ModeArg::Raft, nodes, DurabilityArg::Memory), datapaths.parse().unwrap(), vec![run])
+    }
+
+    #[test]
+    fn each_cluster_is_compared_with_itself_on_the_first_datapath() {
+        let rings = Rings { nodes: Some(RingShare { received: 1.0, transmitted: 0.25 }), ..Rings::default() };
+        let gains = Gains::new(vec![
+            rounds(1, &[500.0], SATURATED),
+            on_datapath(3, "linux", 10.0, Rings::default()),
+            on_datapath(3, "xdp", 5.0, rings),
+            on_datapath(3, "xdp:linux", 7.5, rings),
+            on_datapath(5, "linux", 40.0, Rings::default()),
+            on_datapath(5, "xdp", 10.0, rings),
+        ]);
+
+        let json = serde_json::to_value(&gains).unwrap();
+        let ratios = [1, 2, 3, 4, 5].map(|row| json[row]["comparison"]["nodes_us"]["ratio"]["median"].as_f64());
+        assert_eq!(ratios, [None, Some(0.5), Some(0.75), None, Some(0.25)]);
+        assert_eq!(json[3]["datapaths"], serde_json::json!({ "servers": "xdp", "clients": "linux" }));
+
+        let table = gains.datapath_table().expect("datapaths were chosen").to_string();
+        let row = table.lines().find(|line| line.contains("xdp:linux")).expect("each cluster has a row");
+        assert!(["7.50", "0.75 (0.75 to 0.75)", "100.0 %", "25.0 %"].iter().all(|cell| row.contains(cell)), "{table}");
+        assert!(table.contains("x linux") && !table.contains("aggregator"), "{table}");
+
+        let chart = gains.chart("title").expect("the chart has data");
+        assert!(chart.contains("raft, linux") && chart.contains("raft, xdp:linux"));
+    }
 
     #[test]
     fn the_gain_is_the_median_of_the_ratios_within_each_round() {
@@ -238,7 +328,7 @@ mod tests {
             Gains::new(vec![rounds(1, &[10.0, 20.0, 40.0], SATURATED), rounds(3, &[30.0, 20.0, 80.0], SATURATED)]);
         assert_eq!(gains.0[0].gain, Some(Spread { median: 1.0, least: 1.0, most: 1.0 }));
         assert_eq!(gains.0[1].gain, Some(Spread { median: 2.0, least: 1.0, most: 3.0 }));
-        assert!(gains.warnings().is_empty());
+        assert!(gains.warnings().is_empty() && gains.datapath_table().is_none());
         assert!(!gains.chart("title").expect("the chart has data").contains('*'));
     }
 

@@ -11,8 +11,8 @@ use r2p2_udp::Clock;
 
 use super::cost::Cost;
 use super::limit::Utilization;
-use super::network::Network;
 use super::resources::Resources;
+use crate::network::Network;
 use crate::placement::PlacementArgs;
 
 /// Reads the counters of a testbed from the kernel. It asks no node, because a saturated node may
@@ -44,6 +44,8 @@ pub(super) struct Reading {
     threads: BTreeMap<u32, Duration>,
     /// Bytes of each link in each direction.
     links: Vec<u64>,
+    /// Datagrams that the load generator's host has received through sockets.
+    load_socket_datagrams: Option<u64>,
     /// Busy and total time of the nodes' cores, and of the load generator's cores.
     cores: [Ticks; 2],
 }
@@ -72,6 +74,7 @@ impl<'a> Meter<'a> {
             nodes: self.pids.iter().map(|pid| process::processor_time(*pid).unwrap_or_default()).collect(),
             threads: self.pids.iter().flat_map(|pid| thread_times(*pid)).collect(),
             links: self.network.carried(),
+            load_socket_datagrams: self.network.received_by_load_sockets(),
             cores: self.cores.each_ref().map(|cores| Ticks::of(&stat, cores)),
         }
     }
@@ -95,6 +98,16 @@ impl Reading {
             thread_us: busiest.as_secs_f64() * 1e6 / operations,
             link_bytes: self.busiest_link_since(before) as f64 / operations,
         })
+    }
+
+    /// The share of the `received` datagrams of the load generator that no socket has seen since `before`.
+    /// `None` if it has received none.
+    pub(super) fn load_ring_share_since(&self, before: &Self, received: u64) -> Option<f64> {
+        if received == 0 {
+            return None;
+        }
+        let by_sockets = self.load_socket_datagrams?.saturating_sub(before.load_socket_datagrams?);
+        Some(received.saturating_sub(by_sockets) as f64 / received as f64)
     }
 
     /// Bytes of the busiest link in its busier direction.
@@ -195,6 +208,7 @@ mod tests {
             nodes: nodes_ms.map(Duration::from_millis).into(),
             threads: (0..).zip(nodes_ms.map(Duration::from_millis)).collect(),
             links: links.into(),
+            load_socket_datagrams: None,
             cores: busy.map(|busy| Ticks { busy, all: second * 100 }),
         }
     }

@@ -3,14 +3,16 @@
 //! The command line describes one [`Experiment`]. It starts each of its systems on a `testbed`,
 //! which consists of a `network` and of [`cgroups`](crate::cgroups). The `meter` finds how busy
 //! each resource was, [`limit`] decides which of them limited the rate, and [`gains`] summarizes
-//! the rounds.
+//! the rounds. With several datapaths, `bypass` verifies that the rings were used, and `comparison`
+//! relates their costs.
 
+mod bypass;
+mod comparison;
 pub mod cost;
 pub mod experiment;
 pub mod gains;
 pub mod limit;
 mod meter;
-mod network;
 pub mod resources;
 mod testbed;
 
@@ -26,6 +28,7 @@ use serde_json::Value;
 use self::experiment::Experiment;
 use self::resources::Resources;
 use crate::chart::ChartError;
+use crate::datapaths::Datapaths;
 use crate::load::LoadArgs;
 use crate::placement::PlacementArgs;
 use crate::system::GroupArgs;
@@ -34,7 +37,8 @@ use crate::system::GroupArgs;
 pub const EXAMPLES: &str = "Examples:\n  \
     hovercraft bench scale --nodes 5                                     the gain of five nodes\n  \
     hovercraft bench scale --service-time 10 --reads 95% --out scale     limited by processors\n  \
-    hovercraft bench scale --reply-size 6000 --cpu none --link 100mbit   limited by links";
+    hovercraft bench scale --reply-size 6000 --cpu none --link 100mbit   limited by links\n  \
+    hovercraft bench scale --nodes 3 --window 1 --datapath linux,xdp     the gain of kernel bypass";
 
 /// Measure what more nodes gain over one unreplicated server. Needs root.
 ///
@@ -61,6 +65,12 @@ pub struct Args {
     /// Modes of the clusters, separated by commas. The unreplicated server is always measured.
     #[arg(long, value_enum, value_delimiter = ',', default_value = "hovercraft")]
     modes: Vec<ModeArg>,
+    /// Datapaths to compare, separated by commas, such as linux,xdp.
+    ///
+    /// Each cluster is measured on each of them, and the unreplicated server on the first. Clients
+    /// use the datapath of the nodes, unless their own follows a colon: xdp:linux.
+    #[arg(long, value_name = "NODES[:CLIENTS]", value_delimiter = ',', default_value = "auto")]
+    datapath: Vec<Datapaths>,
     #[command(flatten)]
     resources: Resources,
     /// Operations that each client keeps in flight, 1 to 1024.
@@ -127,8 +137,16 @@ pub fn run_one(experiment: &Experiment, events: &Events) -> Result<Report, Failu
 
 impl Args {
     fn experiment(&self) -> Experiment {
+        let mut datapaths = Vec::new();
+        for choice in &self.datapath {
+            if !datapaths.contains(choice) {
+                datapaths.push(choice.clone());
+            }
+        }
+
         Experiment {
             clusters: clusters(&self.modes, &self.nodes),
+            datapaths,
             resources: self.resources,
             load: self.load.clone(),
             pace: self.load.pace(None, Some(self.window)),

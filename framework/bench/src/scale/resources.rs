@@ -25,8 +25,17 @@ pub struct Resources {
     pub link_mbit: Allowance,
 }
 
+impl Resources {
+    pub(super) const fn is_unlimited(self) -> bool {
+        self.cpu_percent.is_none() && self.link_mbit.is_none()
+    }
+}
+
 impl fmt::Display for Resources {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.is_unlimited() {
+            return f.write_str("no limits for the nodes");
+        }
         let cpu = self.cpu_percent.map(|percent| format!("{percent} % of a core"));
         let link = self.link_mbit.map(|mbit| format!("{mbit} Mbit/s"));
         write!(f, "{} for each node", cpu.into_iter().chain(link).collect::<Vec<_>>().join(" and "))

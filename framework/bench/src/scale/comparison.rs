@@ -1,0 +1,127 @@
+//! Compares the same cluster on several datapaths.
+
+use hovercraft_commands::output::Table;
+use serde::Serialize;
+
+use super::bypass::Rings;
+use crate::spread::Spread;
+
+/// The figures of one run by which datapaths are compared.
+#[derive(Clone, Copy, PartialEq, Debug, Default, Serialize)]
+pub(super) struct Sample {
+    #[serde(skip)]
+    pub(super) rate: f64,
+    /// CPU time of all nodes per operation, µs.
+    pub(super) nodes_us: Option<f64>,
+    /// CPU time of the nodes, the aggregator and the load generator per operation, µs.
+    pub(super) total_us: Option<f64>,
+    /// CPU time of the aggregator per received datagram, µs.
+    pub(super) aggregator_packet_us: Option<f64>,
+    pub(super) rings: Rings,
+}
+
+/// One figure of a system over all rounds.
+#[derive(Clone, Copy, PartialEq, Debug, Serialize)]
+struct Figure {
+    value: Option<Spread>,
+    /// The value divided by that of the same cluster on the first datapath, in the same round.
+    ratio: Option<Spread>,
+}
+
+impl Figure {
+    fn new(own: &[Sample], reference: &[Sample], figure: fn(&Sample) -> Option<f64>) -> Self {
+        let ratio = |(own, reference)| Some(figure(own)? / figure(reference).filter(|value| *value > 0.0)?);
+        let ratios: Vec<f64> = own.iter().zip(reference).filter_map(ratio).collect();
+        Self { value: spread(own, figure), ratio: Spread::of(&ratios) }
+    }
+
+    fn value_cell(self) -> String {
+        cell(self.value, |value| format!("{:.2}", value.median))
+    }
+
+    fn ratio_cell(self) -> String {
+        cell(self.ratio, |ratio| format!("{:.2} ({:.2} to {:.2})", ratio.median, ratio.least, ratio.most))
+    }
+}
+
+/// The [samples](Sample) of a system over all rounds.
+#[derive(Clone, Copy, PartialEq, Debug, Serialize)]
+pub(super) struct Comparison {
+    rate: Figure,
+    nodes_us: Figure,
+    total_us: Figure,
+    aggregator_packet_us: Figure,
+    /// Share of the datagrams that the nodes have received through rings.
+    ring_received: Option<Spread>,
+    /// Share of the datagrams that the nodes have transmitted through rings.
+    ring_transmitted: Option<Spread>,
+    /// Share of the datagrams that the load generator has received through rings.
+    clients_ring_received: Option<Spread>,
+}
+
+impl Comparison {
+    /// Both slices are in the order of the rounds. `reference` is empty for the first datapath.
+    pub(super) fn new(own: &[Sample], reference: &[Sample]) -> Self {
+        Self {
+            rate: Figure::new(own, reference, |run| Some(run.rate)),
+            nodes_us: Figure::new(own, reference, |run| run.nodes_us),
+            total_us: Figure::new(own, reference, |run| run.total_us),
+            aggregator_packet_us: Figure::new(own, reference, |run| run.aggregator_packet_us),
+            ring_received: spread(own, |run| Some(run.rings.nodes?.received)),
+            ring_transmitted: spread(own, |run| Some(run.rings.nodes?.transmitted)),
+            clients_ring_received: spread(own, |run| run.rings.clients_received),
+        }
+    }
+}
+
+/// Returns a table with one row for each named system. `first` names the datapath that the ratios refer to.
+pub(super) fn table(first: &str, rows: &[(&str, Comparison)]) -> Table {
+    let ratio = format!("x {first}");
+    let rate_ratio = format!("replies/s x {first}");
+    let has_aggregator = rows.iter().any(|(_, row)| row.aggregator_packet_us.value.is_some());
+    let mut head = vec!["system", &rate_ratio, "nodes µs/op", &ratio, "total µs/op", &ratio];
+    head.extend(["rings: in", "out", "clients in"]);
+    if has_aggregator {
+        head.extend(["aggregator µs/packet", &ratio]);
+    }
+
+    let mut table = Table::new(&head);
+    for (name, row) in rows {
+        let mut cells = vec![(*name).to_owned(), row.rate.ratio_cell()];
+        for figure in [row.nodes_us, row.total_us] {
+            cells.extend([figure.value_cell(), figure.ratio_cell()]);
+        }
+        for share in [row.ring_received, row.ring_transmitted, row.clients_ring_received] {
+            cells.push(cell(share, |share| format!("{:.1} %", share.median * 100.0)));
+        }
+        if has_aggregator {
+            cells.extend([row.aggregator_packet_us.value_cell(), row.aggregator_packet_us.ratio_cell()]);
+        }
+        table.row(cells);
+    }
+    table
+}
+
+fn spread(samples: &[Sample], figure: fn(&Sample) -> Option<f64>) -> Option<Spread> {
+    Spread::of(&samples.iter().filter_map(figure).collect::<Vec<_>>())
+}
+
+fn cell(spread: Option<Spread>, format: fn(Spread) -> String) -> String {
+    spread.map_or_else(|| "-".to_owned(), format)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_values_of_the_same_round_are_divided() {
+        let samples = |times: [Option<f64>; 4]| times.map(|nodes_us| Sample { nodes_us, ..Sample::default() });
+        let reference = samples([Some(10.0), Some(20.0), None, Some(40.0)]);
+        let own = samples([Some(5.0), Some(20.0), Some(1.0), Some(30.0)]);
+
+        let comparison = Comparison::new(&own, &reference);
+        assert_eq!(comparison.nodes_us.ratio, Some(Spread { median: 0.75, least: 0.5, most: 1.0 }));
+        assert_eq!(comparison.rate.ratio, None, "a rate of zero is no reference");
+    }
+}
