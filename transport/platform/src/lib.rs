@@ -21,6 +21,7 @@ macro_rules! prefer_linux {
 }
 
 mod access;
+pub mod capabilities;
 pub mod child;
 pub mod entropy;
 pub mod file;

@@ -2,6 +2,7 @@
 //! each function.
 
 pub(crate) mod build;
+pub(crate) mod capabilities;
 pub(crate) mod file;
 pub(crate) mod local_user;
 pub(crate) mod machine;
