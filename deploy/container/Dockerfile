@@ -2,7 +2,7 @@
 FROM rust:1-bookworm AS build
 # The name of your own program, if you have copied `deploy` into its project.
 ARG PROGRAM=hovercraft
-# With --no-default-features the program has no `sim`, `bench`, `http` and `top`.
+# With --no-default-features the program has no `sim`, `bench`, `http`, `top` and `xdp`.
 ARG CARGO_OPTIONS="--profile fastest --features opentelemetry"
 # With --build-arg REDIS=yes the image also has Debian's redis-server and redis-cli.
 ARG REDIS=

@@ -68,7 +68,8 @@ impl ClusterArgs {
 impl ClientArgs {
     /// Options of a client of the cluster.
     pub fn options(&self) -> Result<ClientOptions, Failure> {
-        Ok(ClientOptions { timeout: self.timeout, ..self.cluster.load_within(self.timeout)?.client_options() })
+        let config = self.cluster.load_within(self.timeout)?;
+        Ok(ClientOptions { timeout: self.timeout, ..config.client_options().without_bypass() })
     }
 
     /// See [`config_or_default`].
@@ -102,7 +103,7 @@ impl ClientArgs {
         // The nodes do the same, which may raise the size limits of requests and replies.
         (app.configure)(&mut config);
 
-        let mut options = ClientOptions { timeout: left, ..config.client_options() };
+        let mut options = ClientOptions { timeout: left, ..config.client_options().without_bypass() };
         app.introduce(&mut options)?;
         Connection::open(&options)
     }

@@ -34,6 +34,8 @@ impl Contents {
     /// Makes these the contents of this process, and returns the catalog with all commands.
     fn install(self) -> Catalog {
         hovercraft_engines::install();
+        #[cfg(feature = "xdp")]
+        crate::datapath::register_xdp();
         #[cfg(feature = "bench")]
         self.workloads.install();
         #[cfg(feature = "sim")]

@@ -109,6 +109,7 @@
 //! | `simulator` | the `simulator` module, for tests of a service |
 //! | `tokio` | `AsyncClient` and `feed::AsyncConsumer` |
 //! | `conformance` | `datapath::Suite`, for tests of a datapath |
+//! | `xdp` | kernel bypass on Linux: `datapath = "xdp"`, and `datapath::register_xdp` |
 //! | `opentelemetry` | the export of spans to a collector |
 //!
 //! Each feature that brings a command includes `program`. Nodes and blocking clients need none.

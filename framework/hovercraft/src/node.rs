@@ -87,6 +87,8 @@ impl<S> Node<S> {
         S: IntoStateMachine<Kind>,
     {
         hovercraft_engines::install();
+        #[cfg(feature = "xdp")]
+        crate::datapath::register_xdp();
         let supervisor = Supervisor::spawn(config, id, name, ServiceFactory::new(new), OnFailure::Restart)?;
         Ok(Self { supervisor, service: PhantomData })
     }

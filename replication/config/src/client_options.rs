@@ -8,11 +8,13 @@ use hovercraft_core::client::{AROUND_GATEWAY_AFTER, Contacts, Endpoint, Receiver
 use hovercraft_core::config::Mode;
 use hovercraft_core::id::NodeId;
 use hovercraft_core::service::{ClientHello, Interface};
-use hovercraft_multicast::fan_out::{Group, SenderError};
+use hovercraft_multicast::fan_out::{self, Group, SenderError};
 use r2p2::Address;
 use r2p2::client::{ActsFor, ClientConfig, Route};
 use r2p2_seal::PacketProtector;
+use r2p2_udp::{Provider, SetupError};
 
+use crate::datapath;
 use crate::keys::{KeyError, KeySource};
 use crate::names::{Names, host};
 
@@ -82,8 +84,12 @@ pub struct ClientOptions {
     /// same locks.
     pub acts_for: ActsFor,
     /// Name of the client's datapath (the implementation that sends and receives datagrams), as in
-    /// the configuration.
+    /// `client.datapath` of the configuration. With `xdp` the client bypasses the kernel on the
+    /// configuration's `interface`, which only one process can do.
     pub datapath: String,
+    /// The network interface for a datapath that bypasses the kernel.
+    #[doc(hidden)]
+    pub network_interface: fan_out::Interface,
     /// Time for which a waiting client polls for replies before it blocks.
     pub spin: Duration,
     /// Where the client finds its key. The client reads the file again when it is replaced.
@@ -125,11 +131,36 @@ impl ClientOptions {
         Self { keys: KeySource::File(path.into()), ..self }
     }
 
+    /// Returns the provider of the client's datapath, ready to open one.
+    ///
+    /// # Errors
+    /// If the datapath is unknown or cannot attach, or if an unauthenticated client would bypass the kernel.
+    #[doc(hidden)]
+    pub fn attach_datapath(&self) -> Result<Provider, SetupError> {
+        let provider = Provider::named(&self.datapath)?;
+        if provider.bypasses_kernel() && self.keys == KeySource::Insecure {
+            return Err(SetupError::Attach {
+                datapath: provider.name(),
+                interface: self.network_interface.to_string(),
+                reason: "it does not verify UDP checksums, so the client needs a key; remove `insecure`".into(),
+            });
+        }
+        datapath::attach(provider, || self.network_interface.clone())
+    }
+
+    /// Replaces a datapath that bypasses the kernel by `auto`, for a client that may run beside a node.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn without_bypass(self) -> Self {
+        Self { datapath: datapath::without_bypass(&self.datapath).to_owned(), ..self }
+    }
+
     /// Returns a copy of these options for requesting reports from nodes. It raises `reply_max`,
-    /// because a report may be longer than the replies of the service.
+    /// because a report may be longer than the replies of the service, and never bypasses the kernel.
     #[doc(hidden)]
     pub fn for_reports(&self) -> Self {
-        Self { reply_max: self.reply_max.max(hovercraft_core::log::settings::SETTINGS_LEN_MAX), ..self.clone() }
+        let reply_max = self.reply_max.max(hovercraft_core::log::settings::SETTINGS_LEN_MAX);
+        Self { reply_max, ..self.clone() }.without_bypass()
     }
 
     /// Returns a copy of these options for a client that exchanges the message types of `S`.

@@ -20,7 +20,7 @@ use hovercraft_multicast::router::RouterConfig;
 use r2p2::Address;
 use r2p2::client::{ActsFor, ClientConfig};
 use r2p2::wire::{BASE_PACKET_MAX, HEADER_LEN, PAYLOAD_MAX};
-use r2p2_udp::{Clock, Provider};
+use r2p2_udp::{Clock, Provider, SetupError};
 use serde::{Deserialize, Serialize};
 use toml::Value;
 
@@ -36,6 +36,7 @@ use super::sections::{
 };
 use crate::NODES_MAX;
 use crate::client_options::{ClientOptions, Frontend};
+use crate::datapath::{self, without_bypass};
 use crate::keys::KeySource;
 use crate::names::{Names, host, resolver};
 use crate::trusted::own_uid;
@@ -75,8 +76,8 @@ section! {
         /// How one datagram reaches all nodes. `auto`: by multicast, and by copies to the nodes
         /// that multicast does not reach. `unicast`: only by copies.
         pub fan_out: FanOut = FanOut::default(), common true;
-        /// Network interface for multicast: `auto` for that of the route to the nodes, `loopback`,
-        /// the name of an interface, or its IP address.
+        /// Network interface for multicast and for kernel bypass: `auto` for that of the route to the
+        /// nodes, `loopback`, the name of an interface, or its IP address.
         pub interface: String = "auto".to_owned(), common true;
         /// Multicast address to which clients send requests. Give each cluster its own, to save the
         /// nodes the work of ignoring other clusters.
@@ -104,9 +105,9 @@ section! {
         /// state into partitions for parallel execution. They start when needed. Default: the
         /// number of cores minus 2, but at least 2; on a single core, 1.
         pub workers: Option<usize> = None, range 0..=1024, see "../guide/parallel.md";
-        /// How this process sends and receives datagrams: `linux`, `portable`, or a name that the
-        /// program has registered. `auto` means `linux` where that works. Each process may have its
-        /// own value.
+        /// How this process sends and receives datagrams: `linux`, `portable`, `xdp`, or a name that the
+        /// program has registered. `auto` means `linux` where that works. `xdp` bypasses the kernel,
+        /// and applies only to nodes and network roles. Each process may have its own value.
         pub datapath: String = Provider::AUTO.to_owned(), see "platforms.md#datapaths";
         /// Longest time for which an idle thread polls for work before it blocks, in microseconds.
         /// The thread shortens this time by itself when polling finds nothing.
@@ -507,11 +508,34 @@ impl ClusterConfig {
     }
 
     fn validate_datapath(&self) -> Result<(), Problem> {
-        // `auto` always exists. Resolving it would probe system calls, which the start does anyway.
-        let is_built_in =
-            self.datapath == Provider::AUTO || Provider::BUILT_IN.contains(&Provider::named(&self.datapath)?.name());
+        self.validate_datapath_key("datapath", &self.datapath)?;
+        if let Some(name) = &self.client.datapath {
+            self.validate_datapath_key("client.datapath", name)?;
+        }
+
+        let is_built_in = Provider::BUILT_IN.contains(&self.datapath.as_str());
         let needs_raw_socket = self.router.as_ref().is_some_and(|router| !router.servers.is_empty());
         if needs_raw_socket && !is_built_in { Err(Problem::RouterServersDatapath) } else { Ok(()) }
+    }
+
+    fn validate_datapath_key(&self, key: &'static str, name: &str) -> Result<(), Problem> {
+        if !Provider::is_bypassing(name) {
+            // `auto` always exists. Resolving it would probe system calls, which the start does anyway.
+            if name != Provider::AUTO {
+                Provider::named(name)?;
+            }
+            return Ok(());
+        }
+
+        // The binary need not have this datapath, because most readers of the file do not use it.
+        let conflict = |plain| Err(Problem::BypassUnauthenticated { key, name: name.to_owned(), plain });
+        if self.insecure {
+            return conflict("insecure");
+        }
+        if self.sessionless_clients {
+            return conflict("sessionless_clients");
+        }
+        Ok(())
     }
 
     fn validate_durability(&self) -> Result<(), Problem> {
@@ -831,6 +855,40 @@ impl ClusterConfig {
     }
 }
 
+/// The datapath of nodes and network roles.
+impl ClusterConfig {
+    /// Returns the provider of the datapath of `node`. One that bypasses the kernel is
+    /// [attached](Provider::attach) to its interface.
+    ///
+    /// A node does this when it starts. An application calls it earlier, so that it can drop its
+    /// capabilities before it starts any thread.
+    ///
+    /// # Errors
+    /// If the binary does not have this datapath, a privilege is missing, or the interface is unsuitable
+    /// or in use.
+    pub fn attach_datapath(&self, node: NodeId) -> Result<Provider, SetupError> {
+        self.attach_datapath_at(self.entry(node).map(|entry| entry.peers))
+    }
+
+    /// Like [`attach_datapath`](Self::attach_datapath), for the process that advertises the address `own`.
+    #[doc(hidden)]
+    pub fn attach_datapath_at(&self, own: Option<Address>) -> Result<Provider, SetupError> {
+        datapath::attach(Provider::named(&self.datapath)?, || self.interface_at(own))
+    }
+
+    /// With `auto` the process's own address decides, because only datagrams for the addresses of the
+    /// interface bypass the kernel. Behind NAT no interface has it.
+    fn interface_at(&self, own: Option<Address>) -> Interface {
+        if self.interface == "auto"
+            && let Some(own) = own.map(|own| Interface::Address(own.ip()))
+            && own.resolve().is_ok_and(|interface| !interface.loopback)
+        {
+            return own;
+        }
+        self.interface()
+    }
+}
+
 /// Methods that derive the configurations of nodes, clients, gateway, router and aggregator from
 /// the cluster's configuration.
 impl ClusterConfig {
@@ -939,7 +997,11 @@ impl ClusterConfig {
             outstanding_max: ClientConfig::default().outstanding_max,
             request_max: self.limits.request_max,
             reply_max: self.limits.reply_max,
-            datapath: self.datapath.clone(),
+            datapath: self.client.datapath.as_deref().unwrap_or_else(|| without_bypass(&self.datapath)).to_owned(),
+            network_interface: match self.frontend() {
+                Some(frontend) if self.interface == "auto" => Interface::Toward(frontend),
+                _ => self.interface(),
+            },
             spin: self.spin(),
             keys: self.key_source(),
             keeps_session: true,

@@ -270,8 +270,21 @@ pub(crate) enum Problem {
     RouterServersSealed,
     /// `router.servers` is set together with a custom datapath. It needs a raw socket, which only
     /// the built-in datapaths support.
-    #[error("router.servers needs a raw socket, which only the built-in datapaths serve; remove `datapath`")]
+    #[error("router.servers needs a raw socket, which only `linux` and `portable` serve; remove `datapath`")]
     RouterServersDatapath,
+    /// A datapath that bypasses the kernel would accept packets without a seal.
+    #[error(
+        "{key} = \"{name}\" does not verify UDP checksums, so it needs authenticated packets to detect damage, but \
+         {plain} = true permits others; remove one of the two"
+    )]
+    BypassUnauthenticated {
+        /// The key that selects the datapath.
+        key: &'static str,
+        /// Name of the datapath.
+        name: String,
+        /// The key that permits packets without a seal.
+        plain: &'static str,
+    },
     /// The program has no datapath of the configured name.
     #[error(transparent)]
     Datapath(#[from] UnknownDatapath),

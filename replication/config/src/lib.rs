@@ -25,6 +25,7 @@
 pub mod bind;
 mod client_options;
 mod cluster;
+mod datapath;
 mod discovery;
 mod error;
 mod file;

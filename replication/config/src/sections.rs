@@ -301,12 +301,15 @@ section! {
 
 section! {
     /// Behaviour of clients.
-    #[derive(Copy, Eq)]
+    #[derive(Eq)]
     pub struct ClientSection as client {
         /// Time after which a call without a reply fails, in milliseconds.
         pub operation_timeout_ms: u64 = 10_000, range 1..=HOUR_MS;
         /// Lets reads skip the log. With `false` each has an entry, as in the paper.
         pub direct_reads: bool = true, see "../operations/overload.md#direct-reads";
+        /// Datapath of client applications and of `bench`. Default: the same as `datapath`, but `auto`
+        /// in place of `xdp`.
+        pub datapath: Option<String> = None, see "../operations/kernel-bypass.md#clients";
     }
 }
 

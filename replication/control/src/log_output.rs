@@ -53,7 +53,10 @@ pub fn start() {
     if QUEUE.set(queue).is_err() {
         return;
     }
-    let output = move || write_all(&lines, Output::new(io::stderr()));
+    let output = move || {
+        hovercraft_platform::capabilities::drop_in_helper_thread();
+        write_all(&lines, Output::new(io::stderr()));
+    };
     _ = thread::Builder::new().name("log".to_owned()).spawn(output);
     panic::set_hook(Box::new(|info| {
         let thread = thread::current();

@@ -20,6 +20,7 @@ static REGISTERED: Mutex<Vec<Provider>> = Mutex::new(Vec::new());
 /// | `linux` | UDP sockets with batched system calls, segmentation offload and epoll |
 /// | `portable` | UDP sockets with one system call for each datagram |
 /// | `auto` | `linux` where it exists and is permitted, otherwise `portable` |
+/// | `xdp` | kernel bypass with AF_XDP, if the `xdp` feature has registered it |
 #[derive(Clone)]
 pub struct Provider {
     name: &'static str,
@@ -34,6 +35,9 @@ impl Provider {
     pub const LINUX: &str = "linux";
     /// Name of the datapath that every system has.
     pub const PORTABLE: &str = "portable";
+    /// Name of the AF_XDP datapath. Every binary knows it, so that clients without the `xdp` feature can
+    /// read the configuration of nodes that use it.
+    pub const XDP: &str = "xdp";
     /// The names that no program can [register](Self::register).
     pub const BUILT_IN: [&str; 3] = [Self::AUTO, Self::LINUX, Self::PORTABLE];
 
@@ -65,6 +69,12 @@ impl Provider {
     /// on each interface, and the firewall does not see its datagrams.
     pub fn bypasses_kernel(&self) -> bool {
         self.attach.is_some()
+    }
+
+    /// Returns whether the datapath of this name [bypasses the kernel](Self::bypassing). That is true for
+    /// [`XDP`](Self::XDP) even if it is not registered.
+    pub fn is_bypassing(name: &str) -> bool {
+        name == Self::XDP || registered().iter().any(|provider| provider.name == name && provider.bypasses_kernel())
     }
 
     /// Returns a provider that opens datapaths on the network interface with this name. A provider that
@@ -164,16 +174,26 @@ fn registered() -> MutexGuard<'static, Vec<Provider>> {
 
 /// Error: the requested datapath (a backend for sending and receiving UDP) does not exist. No
 /// [`Provider`] in this process has that name.
-#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-#[error(
-    "datapath = \"{name}\" does not exist in this program on this system; choose one of {}. Each process may have its \
-     own value",
-    known.join(", ")
-)]
+#[derive(Clone, PartialEq, Eq, Debug)]
 pub struct UnknownDatapath {
     name: String,
     known: Vec<&'static str>,
 }
+
+impl fmt::Display for UnknownDatapath {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "datapath = \"{}\" does not exist in this program on this system; ", self.name)?;
+        if self.name == Provider::XDP {
+            f.write_str(
+                "it needs Linux and the `xdp` feature of `hovercraft` or `hovercraft-cli`, and an application that \
+                 starts no node first must call `hovercraft::datapath::register_xdp`. Otherwise ",
+            )?;
+        }
+        write!(f, "choose one of {}. Each process may have its own value", self.known.join(", "))
+    }
+}
+
+impl std::error::Error for UnknownDatapath {}
 
 #[cfg(test)]
 mod tests {

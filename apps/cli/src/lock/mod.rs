@@ -124,7 +124,10 @@ pub(crate) fn run(args: Args) -> Result<ExitCode, Failure> {
     let limit = args.wait.filter(|wait| !wait.is_zero());
     let config = limit.map_or_else(|| args.cluster.load(), |limit| args.cluster.load_within(limit))?;
     let looked_up = clock.now().since(Instant::ZERO);
-    let options = ClientOptions { service: Some(hovercraft_bundled::LOCKS.to_owned()), ..config.client_options() };
+    let options = ClientOptions {
+        service: Some(hovercraft_bundled::LOCKS.to_owned()),
+        ..config.client_options().without_bypass()
+    };
     let (Some(name), false) = (args.name, args.list) else { return list(&options) };
     let options = ClientOptions {
         session_expiry: Some(args.lease),

@@ -112,7 +112,10 @@ fn serve(args: Args) -> Result<(), Failure> {
     let scheme = if args.tls_cert.is_some() { "rediss" } else { "redis" };
     let options = Options {
         listen: args.listen,
-        client: ClientOptions { service: Some(hovercraft_bundled::REDIS.to_owned()), ..config.client_options() },
+        client: ClientOptions {
+            service: Some(hovercraft_bundled::REDIS.to_owned()),
+            ..config.client_options().without_bypass()
+        },
         is_private: args.user.is_empty() && args.password.is_empty() && !args.any_user,
         users: args.user,
         passwords: args.password,

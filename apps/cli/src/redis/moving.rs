@@ -144,7 +144,10 @@ pub(super) fn export(ExportArgs { file }: &ExportArgs, cluster: &ClusterArgs) ->
 fn options(cluster: &ClusterArgs) -> Result<ClientOptions, Failure> {
     let mut config = cluster.load()?;
     hovercraft_redis::configure(&mut config);
-    Ok(ClientOptions { service: Some(hovercraft_bundled::REDIS.to_owned()), ..config.client_options() })
+    Ok(ClientOptions {
+        service: Some(hovercraft_bundled::REDIS.to_owned()),
+        ..config.client_options().without_bypass()
+    })
 }
 
 fn share(bytes: u64, all: Option<u64>) -> String {

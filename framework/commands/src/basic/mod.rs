@@ -1,5 +1,6 @@
 //! The commands that every program has, one module each. No shared part of this crate imports them.
 
+mod bypass;
 pub(crate) mod call;
 pub(crate) mod cluster;
 pub(crate) mod demo;

@@ -6,7 +6,9 @@ use std::process::ExitCode;
 
 use hovercraft_config::ClusterConfig;
 use hovercraft_control::roles::{self, RoleStartError, StartedRole};
+use r2p2::Address;
 
+use super::bypass;
 use crate::logging;
 use crate::output::Failure;
 use crate::signals::StopSignals;
@@ -65,25 +67,32 @@ pub(crate) struct RouterArgs {
 }
 
 pub(crate) fn gateway(args: &GatewayArgs) -> Result<ExitCode, Failure> {
-    run(std::slice::from_ref(&args.config), |configs| roles::gateway(&configs[0]))
+    let address = |config: &ClusterConfig| Some(config.gateway?.address);
+    run(std::slice::from_ref(&args.config), address, |configs| roles::gateway(&configs[0]))
 }
 
 pub(crate) fn aggregator(args: &AggregatorArgs) -> Result<ExitCode, Failure> {
-    run(&args.config, roles::aggregator)
+    run(&args.config, ClusterConfig::aggregator, roles::aggregator)
 }
 
 pub(crate) fn router(args: &RouterArgs) -> Result<ExitCode, Failure> {
-    run(std::slice::from_ref(&args.config), |configs| roles::router(&configs[0]))
+    let address = |config: &ClusterConfig| Some(config.router.as_ref()?.address);
+    run(std::slice::from_ref(&args.config), address, |configs| roles::router(&configs[0]))
 }
 
+/// `address` returns `None` if the configuration does not have the role, which `start` then reports.
 fn run(
     configs: &[PathBuf],
+    address: fn(&ClusterConfig) -> Option<Address>,
     start: impl FnOnce(&[ClusterConfig]) -> Result<StartedRole, RoleStartError>,
 ) -> Result<ExitCode, Failure> {
     logging::start();
     let configs: Vec<ClusterConfig> =
         configs.iter().map(ClusterConfig::load).collect::<Result<_, _>>().map_err(Failure::usage)?;
     let signals = StopSignals::listen()?;
+    if let Some(address) = address(&configs[0]) {
+        bypass::attach_and_drop_capabilities(&configs[0], address)?;
+    }
     let role = start(&configs).map_err(|error| match error {
         RoleStartError::Config(_)
         | RoleStartError::NoSection { .. }

@@ -100,6 +100,7 @@ impl<S: Subscriber + for<'a> LookupSpan<'a>> Layer<S> for Exporter {
 }
 
 fn export(runtime: &Runtime, uri: &Uri, items: &Receiver<Item>) {
+    hovercraft_platform::capabilities::drop_in_helper_thread();
     let service = env::var("OTEL_SERVICE_NAME").unwrap_or_else(|_| short_name().to_owned());
     let resource = json!({ "attributes": [attribute("service.name", &service.into())] });
     let mut reported = 0;

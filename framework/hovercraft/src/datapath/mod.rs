@@ -4,6 +4,9 @@
 //! [`Provider`] before the program reads its configuration. The key `datapath` then accepts its
 //! name. The [guide](crate#guide) explains the steps, and `examples/memory_datapath.rs` takes them.
 //!
+//! The `xdp` feature brings a datapath that bypasses the kernel. `docs/operations/kernel-bypass.md`
+//! explains how to use it, and when to call [`drop_capabilities`].
+//!
 //! The suite needs the feature `conformance`, which belongs under `[dev-dependencies]`.
 //!
 //! This is how the suite and a node use a datapath:
@@ -32,7 +35,22 @@ mod conformance;
 #[cfg(feature = "conformance")]
 pub use conformance::{Failures, Suite};
 #[doc(inline)]
+pub use hovercraft_platform::capabilities::drop_capabilities;
+#[doc(inline)]
 pub use r2p2_udp::{
     Buffer, Clock, DATAGRAM_MAX, Datapath, Outgoing, Provider, ReceiveBatch, Received, Sender, Setup, SetupError,
     SocketCounters, SocketId, SocketOptions, TransmitBatch, UnknownDatapath, Wake, Waker,
 };
+
+/// Makes the `xdp` datapath available in this process. It does nothing on systems other than Linux.
+///
+/// `hovercraft::main`, `Program` and [`Node::spawn`](crate::Node::spawn) call this. An application calls
+/// it itself if it connects a client with this datapath or
+/// [attaches](crate::ClusterConfig::attach_datapath) before any of those.
+#[cfg(feature = "xdp")]
+pub fn register_xdp() {
+    #[cfg(target_os = "linux")]
+    if hovercraft_platform::has_linux() && Provider::named(Provider::XDP).is_err() {
+        r2p2_xdp::provider().register();
+    }
+}

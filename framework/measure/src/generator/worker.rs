@@ -10,7 +10,7 @@ use hovercraft_runtime::client::{CallErrorKind, ConnectError, Executed};
 use r2p2::client::{Class, Completion, NotExecuted, Outcome, SubmitError, Ticket};
 use r2p2::{Address, Instant};
 use r2p2_udp::datapath::{Datapath, ReceiveBatch, SocketId, TransmitBatch};
-use r2p2_udp::{Protected, Provider, Queues, Setup, SetupError, SocketOptions};
+use r2p2_udp::{Protected, Provider, Queues, Setup, SocketOptions};
 
 use super::{Counts, Ended, GeneratorError, PROGRESS, Requests, Shared};
 use crate::load::{End, InFlight, Load, Part, Plan};
@@ -143,8 +143,10 @@ impl<'a> Worker<'a> {
             .transpose()
             .map_err(ConnectError::from)?
             .flatten();
-        let name = options.target.cluster().map_or(Provider::AUTO, |client| &client.datapath);
-        let provider = Provider::named(name).map_err(SetupError::from)?;
+        let provider = match options.target.cluster() {
+            Some(client) => client.attach_datapath()?,
+            None => Provider::default(),
+        };
         let plan = Plan {
             pace: options.pace,
             clients,

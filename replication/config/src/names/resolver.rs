@@ -86,7 +86,10 @@ impl LookUps {
     fn begin(&mut self, name: &str) {
         if !self.answers.contains_key(name) {
             let (owned, ask, sender) = (name.to_owned(), self.ask, self.sender.clone());
-            let work = move || _ = sender.send((owned.clone(), ask(&owned)));
+            let work = move || {
+                hovercraft_platform::capabilities::drop_in_helper_thread();
+                _ = sender.send((owned.clone(), ask(&owned)));
+            };
             let failure = thread::Builder::new().name("names".to_owned()).spawn(work).err();
             self.answers.insert(name.to_owned(), failure.map(|error| Err(format!("cannot start a thread: {error}"))));
         }

@@ -95,14 +95,14 @@ fn the_page_of_the_configuration_is_current() {
 }
 
 #[test]
-fn the_file_has_at_most_67_fields_and_a_written_one_explains_15() {
+fn the_file_has_at_most_68_fields_and_a_written_one_explains_15() {
     let text = ClusterConfig::default().to_toml();
     let (mut all, mut common) = (0, 0);
     for_each_field(|_, field, path| {
         (all, common) = (all + 1, common + usize::from(field.is_common));
         assert!(!field.is_common || text.contains(field.help[0]), "{path}:\n{text}");
     });
-    assert!(all <= 67 && common == 15, "{all} fields, of which {common} are common");
+    assert!(all <= 68 && common == 15, "{all} fields, of which {common} are common");
     assert!(!text.contains("tick_ms"), "a rare field with its default is left out:\n{text}");
 }
 

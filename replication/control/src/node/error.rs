@@ -10,6 +10,7 @@ use hovercraft_core::node::StopReason;
 use hovercraft_core::storage::{StorageError, is_out_of_descriptors};
 use hovercraft_runtime::metrics::MetricsError;
 use hovercraft_runtime::node::{RunError, StartError};
+use r2p2_udp::SetupError;
 
 /// The reason why a node could not start, or has stopped.
 ///
@@ -159,7 +160,7 @@ impl fmt::Display for NodeErrorKind {
 
 fn kind_of_start(error: &StartError) -> NodeErrorKind {
     match error {
-        StartError::Config(_) => NodeErrorKind::Config,
+        StartError::Config(_) | StartError::Setup(SetupError::Unknown(_)) => NodeErrorKind::Config,
         StartError::Types(_) | StartError::Incompatible(_) | StartError::Data(_) => NodeErrorKind::Incompatible,
         StartError::Key(_) | StartError::Metrics(MetricsError::Key(_)) => NodeErrorKind::Key,
         StartError::Thread(_) | StartError::Metrics(MetricsError::Thread(_)) => NodeErrorKind::Resources,

@@ -12,6 +12,7 @@ use hovercraft_runtime::node::{
     Driver, Endpoint, ExtraCounters, Parts, Role, RunError, Stamp, StartError, service_thread,
 };
 use r2p2::Address;
+use r2p2_udp::Provider;
 
 use super::factory::ServiceFactory;
 use super::fit;
@@ -27,6 +28,9 @@ pub(super) type Run = JoinHandle<Result<(), RunError>>;
 pub(super) struct Launcher {
     config: ClusterConfig,
     entry: NodeEntry,
+    /// All runs use the interface of the first, because the process may have dropped the capabilities to
+    /// attach to another. If that interface is gone, the sockets carry all datagrams.
+    provider: Provider,
     name: String,
     factory: ServiceFactory,
     lifecycle: Arc<Lifecycle>,
@@ -55,7 +59,8 @@ impl Launcher {
                  root, give the program the capability (`setcap cap_sys_nice+ep`), or raise the limit (`ulimit -r 1`)"
             );
         }
-        Ok(Self { config: config.clone(), entry, name: name.to_owned(), factory, lifecycle, metrics: None })
+        let provider = config.attach_datapath(node)?;
+        Ok(Self { config: config.clone(), entry, provider, name: name.to_owned(), factory, lifecycle, metrics: None })
     }
 
     pub(super) fn metrics_address(&self) -> Option<Address> {
@@ -69,7 +74,7 @@ impl Launcher {
     /// Starts a run with a new copy of the service. Its sockets are open when this returns.
     pub(super) fn start(&mut self) -> Result<Run, StartError> {
         // `rehearse` repeats the steps that can fail, so a new one belongs there too.
-        let Self { config, entry, name, factory, lifecycle, metrics } = self;
+        let Self { config, entry, provider, name, factory, lifecycle, metrics } = self;
         let node = entry.node();
         let service = factory.create(config).map_err(StartError::Service)?;
         let versions = fit::versions_of(name, &*service)?;
@@ -77,7 +82,7 @@ impl Launcher {
         // No socket is open yet, so no datagram grows old during this check.
         let service = fit::check_data(config, node, stamp.as_ref(), (service, &versions))?;
 
-        let endpoint = Endpoint::open(config, *entry)?;
+        let endpoint = Endpoint::open(config, *entry, provider)?;
         let datapath = endpoint.datapath();
         let listener = match (entry.metrics, &metrics) {
             (Some(address), None) => Some(MetricsListener::bind(address)?),

@@ -14,7 +14,7 @@ use hovercraft_core::storage::StorageError;
 use hovercraft_runtime::node::{StartError, open_sockets, protectors, stale_store};
 use hovercraft_runtime::storage::{self, data_in};
 use r2p2::Address;
-use r2p2_udp::Clock;
+use r2p2_udp::{Clock, Provider};
 
 use super::fit::{check_writable, own_entry};
 use super::stored_state::StoredState;
@@ -22,14 +22,16 @@ use crate::admin::Operator;
 use crate::metrics::MetricsListener;
 
 /// Performs a dry run of the start of `node`. Returns the state with which it would start, and the
-/// first error in each of its keys, ports and data. An invalid configuration ends the run at once.
+/// first error in each of its keys, datapath, ports and data. An invalid configuration ends the run at
+/// once. A datapath that bypasses the kernel stays attached until the process exits.
 pub fn rehearse(config: &ClusterConfig, node: NodeId) -> (StoredState, Vec<StartError>) {
     let entry = match own_entry(config, node) {
         Ok(entry) => entry,
         Err(error) => return (StoredState::default(), vec![error]),
     };
     let mut errors = Vec::from_iter(keys(config, &entry).err());
-    errors.extend(ports(config, &entry).err());
+    let provider = config.attach_datapath(node).map_err(|error| errors.push(error.into())).unwrap_or_default();
+    errors.extend(ports(config, &entry, &provider).err());
     let mut state = data(config, &entry).map_err(|error| errors.push(error)).unwrap_or_default();
     // A client would create a missing key file.
     if config.insecure || matches!(config.key_source().peek(), Ok(Some(_))) {
@@ -43,8 +45,8 @@ fn keys(config: &ClusterConfig, entry: &NodeEntry) -> Result<(), StartError> {
     Ok(())
 }
 
-fn ports(config: &ClusterConfig, entry: &NodeEntry) -> Result<(), StartError> {
-    let _sockets = open_sockets(config, entry, Clock::new(), None)?;
+fn ports(config: &ClusterConfig, entry: &NodeEntry, provider: &Provider) -> Result<(), StartError> {
+    let _sockets = open_sockets(config, entry, provider, Clock::new(), None)?;
     entry.metrics.map(MetricsListener::bind).transpose()?;
     Ok(())
 }

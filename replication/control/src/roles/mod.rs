@@ -14,7 +14,7 @@ use hovercraft_runtime::periodic::Periodic;
 use hovercraft_runtime::roles::{run_aggregator, run_gateway, run_router};
 use r2p2::Address;
 use r2p2_seal::{ProtectorConfig, SocketRole};
-use r2p2_udp::{Provider, SocketOptions};
+use r2p2_udp::SocketOptions;
 
 use self::address::RoleAddress;
 use crate::log_output;
@@ -248,7 +248,7 @@ fn start(
     protector: impl Fn(&Keys) -> Result<ProtectorConfig, KeyError> + Send + 'static,
 ) -> Result<StartedRole, RoleStartError> {
     let (watch, keys) = keys(config)?.unzip();
-    let datapath = Provider::named(&config.datapath).map_err(ConfigError::from)?;
+    let datapath = config.attach_datapath_at(Some(at.advertised)).map_err(shell::RoleStartError::from)?;
     let options = RoleOptions { datapath, protector: keys.as_ref().map(&protector).transpose()?, ..options };
     let running = run(options)?;
     let rekey = running.rekeyer();

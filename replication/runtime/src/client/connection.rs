@@ -16,7 +16,7 @@ use r2p2::client::{Class, Completion, Event, NotExecuted, Outcome, SubmitError, 
 use r2p2::{Address, Instant};
 use r2p2_seal::PacketProtector;
 use r2p2_udp::datapath::{Datapath, ReceiveBatch, SocketCounters, SocketId, TransmitBatch, Wake};
-use r2p2_udp::{Clock, Protected, Provider, Queues, Setup, SetupError, SocketOptions, Waker};
+use r2p2_udp::{Clock, Protected, Queues, Setup, SetupError, SocketOptions, Waker};
 
 use super::ConnectError;
 use super::key::ClientKey;
@@ -81,10 +81,7 @@ impl Connection {
         assert_eq!(setup.add_socket(socket, SocketOptions::default()), SOCKET);
         Ok(Self {
             core: options.endpoint(options.seed.unwrap_or_else(entropy::draw)),
-            datapath: Protected::new(
-                Provider::named(&options.datapath).map_err(SetupError::from)?.open(setup)?,
-                protector,
-            ),
+            datapath: Protected::new(options.attach_datapath()?.open(setup)?, protector),
             network_changes,
             key: None,
             clock,

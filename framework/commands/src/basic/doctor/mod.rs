@@ -35,8 +35,8 @@ pub(crate) struct Args {
     /// Configuration of the cluster [default: that of the cluster started by `hovercraft up`].
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Check only this machine, as a node does when it starts: its name, key, ports and stored
-    /// data. This changes no file. Whether the other nodes admit the node shows only when it
+    /// Check only this machine, as a node does when it starts: its name, key, datapath, ports and
+    /// stored data. This changes no file. Whether the other nodes admit the node shows only when it
     /// starts.
     #[arg(long)]
     before_start: bool,

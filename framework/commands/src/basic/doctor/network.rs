@@ -24,6 +24,10 @@ pub(super) fn check(config: &ClusterConfig) -> Vec<Finding> {
 }
 
 fn datapath(config: &ClusterConfig) -> Finding {
+    if Provider::is_bypassing(&config.datapath) {
+        return bypassing_datapath(config);
+    }
+
     let open = || {
         let provider = Provider::named(&config.datapath)?;
         provider.open(Setup::new(Clock::new()))?;
@@ -35,6 +39,16 @@ fn datapath(config: &ClusterConfig) -> Finding {
         }
         Ok(name) => Severity::Ok.of("datapath", name),
         Err(error) => Warning.of("datapath", error),
+    }
+}
+
+/// Does not attach, because a running node has the interface. `--before-start` does.
+fn bypassing_datapath(config: &ClusterConfig) -> Finding {
+    let name = &config.datapath;
+    match Provider::named(name) {
+        // A machine with only clients does not need the datapath.
+        Err(error) if !own_nodes(config).is_empty() => Warning.of("datapath", error),
+        _ => Severity::Ok.of("datapath", format!("nodes and network roles are configured to use {name}")),
     }
 }
 

@@ -6,6 +6,7 @@ use hovercraft_config::ClusterConfig;
 use hovercraft_control::node;
 use hovercraft_core::NodeId;
 use hovercraft_runtime::node::StartError;
+use r2p2_udp::SetupError;
 
 use crate::any_app::AnyApp;
 use crate::catalog::catalog;
@@ -55,6 +56,7 @@ fn of_error(node: NodeId, error: &StartError) -> Finding {
     let check = match error {
         StartError::Key(error) => return Critical.of("keys", error),
         StartError::Config(_) => "configuration",
+        StartError::Setup(SetupError::Attach { .. } | SetupError::Unknown(_)) => "datapath",
         StartError::Storage(_) => "disk",
         StartError::Bind(_) | StartError::Metrics(_) => "ports",
         StartError::Join { .. } | StartError::Sender { .. } => "multicast",

@@ -13,6 +13,7 @@ use hovercraft_runtime::node::block_on;
 use hovercraft_runtime::storage::describe_full_disk;
 
 use self::watchdog::Watchdog;
+use super::bypass;
 use crate::args::ServiceArgs;
 use crate::logging;
 use crate::output::Failure;
@@ -78,6 +79,9 @@ pub(crate) fn run(args: &Args) -> Result<ExitCode, Failure> {
 
     let failed = |error| failure(&config, id, &error);
     let signals = StopSignals::listen()?;
+    if let Some(entry) = config.entry(id) {
+        bypass::attach_and_drop_capabilities(&config, entry.peers)?;
+    }
     let node = Supervisor::spawn(&config, id, &app.name, factory.clone(), OnFailure::Stop).map_err(failed)?;
     let stopped_by_signals = node.clone();
     signals.forward(move || stopped_by_signals.stop())?;

@@ -25,7 +25,7 @@ use r2p2::wire::Mark;
 use r2p2::{Address, DigestKey, Instant};
 use r2p2_seal::{ProtectorConfig, Secret};
 use r2p2_udp::datapath::{ReceiveBatch, TransmitBatch, Wake};
-use r2p2_udp::{Clock, Waker};
+use r2p2_udp::{Clock, Provider, Waker};
 
 pub(super) use network_changes::NetworkChange;
 pub(super) use sockets::{REQUESTS, ReplySender};
@@ -69,7 +69,7 @@ pub struct Endpoint {
 
 impl Endpoint {
     /// Loads the keys, and opens the sockets at the addresses of `entry`.
-    pub fn open(config: &ClusterConfig, entry: NodeEntry) -> Result<Self, StartError> {
+    pub fn open(config: &ClusterConfig, entry: NodeEntry, datapath: &Provider) -> Result<Self, StartError> {
         let clock = Clock::new();
         let keys = config.key_source().load()?;
         if keys.is_none() {
@@ -83,7 +83,7 @@ impl Endpoint {
             Some(keys) => protectors(config, &entry, keys)?.map(Some),
             None => [None, None],
         };
-        let (sockets, attached) = open_sockets(config, &entry, clock, protector)?;
+        let (sockets, attached) = open_sockets(config, &entry, datapath, clock, protector)?;
         Ok(Self { entry, keys, sockets, attached, replies_protector })
     }
 

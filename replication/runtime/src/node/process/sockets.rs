@@ -81,6 +81,7 @@ pub fn protectors(config: &ClusterConfig, entry: &NodeEntry, keys: &Keys) -> Res
 pub fn open(
     config: &ClusterConfig,
     entry: &NodeEntry,
+    provider: &Provider,
     clock: Clock,
     protector: Option<ProtectorConfig>,
 ) -> Result<(Sockets, Vec<Attachment>), StartError> {
@@ -130,7 +131,6 @@ pub fn open(
     if let Some(joined) = joined {
         assert_eq!(setup.add_socket(joined, internal), PEER_GROUP);
     }
-    let provider = Provider::named(&config.datapath).map_err(SetupError::from)?;
     let datapath = provider.open(setup)?;
     if let Some(advice) = datapath.advice() {
         tracing::warn!(node = entry.id, "{advice}");

@@ -1,0 +1,141 @@
+//! The datapath that each kind of process gets from a configuration.
+//!
+//! Only one process can bypass the kernel on an interface, and it needs privileges. So a bypassing
+//! `datapath` applies only to nodes and network roles. A client needs `client.datapath` for it, and our
+//! own commands and internal clients never bypass the kernel.
+
+use hovercraft_multicast::fan_out::{Interface, LocalInterface};
+use r2p2_udp::{Provider, SetupError};
+
+/// Returns `name`, or `auto` if that datapath bypasses the kernel.
+pub(crate) fn without_bypass(name: &str) -> &str {
+    if Provider::is_bypassing(name) { Provider::AUTO } else { name }
+}
+
+/// Attaches `provider` to the interface if it bypasses the kernel.
+pub(crate) fn attach(provider: Provider, interface: impl FnOnce() -> Interface) -> Result<Provider, SetupError> {
+    if !provider.bypasses_kernel() {
+        return Ok(provider);
+    }
+
+    let interface = interface();
+    let LocalInterface { name, .. } = interface.resolve().map_err(|error| SetupError::Attach {
+        datapath: provider.name(),
+        interface: interface.to_string(),
+        reason: error.into(),
+    })?;
+    // An address may have a label such as `eth0:1`, which the system lists like an interface.
+    provider.attach(name.split_once(':').map_or(&name, |(device, _)| device))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+
+    use hovercraft_core::id::NodeId;
+    use hovercraft_multicast::fan_out::interfaces;
+    use r2p2::Address;
+
+    use super::*;
+    use crate::{ClientOptions, ClusterConfig};
+
+    fn parse(text: &str) -> ClusterConfig {
+        ClusterConfig::parse(text).unwrap()
+    }
+
+    /// Registers the bypassing datapath `probe`. It never attaches, and its error is the interface's name.
+    fn register_probe() {
+        let attach = |interface: &str| Err(SetupError::system("attach")(io::Error::other(interface.to_owned())));
+        Provider::bypassing("probe", attach).register();
+    }
+
+    fn probed(result: Result<Provider, SetupError>) -> String {
+        match result {
+            Err(SetupError::System { source, .. }) => source.to_string(),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    #[test]
+    fn clients_follow_the_datapath_unless_it_bypasses_the_kernel() {
+        register_probe();
+        for (text, of_clients, of_reports) in [
+            ("", "auto", "auto"),
+            ("datapath = 'portable'", "portable", "portable"),
+            ("datapath = 'xdp'", "auto", "auto"),
+            ("datapath = 'probe'", "auto", "auto"),
+            ("client.datapath = 'xdp'", "xdp", "auto"),
+            ("datapath = 'xdp'\nclient.datapath = 'portable'", "portable", "portable"),
+        ] {
+            let config = parse(text);
+            assert_eq!(config.client_options().datapath, of_clients, "{text}");
+            assert_eq!(config.client_options().for_reports().datapath, of_reports, "{text}");
+            assert_eq!(parse(&config.to_toml()), config, "{text}");
+        }
+    }
+
+    #[test]
+    fn without_the_feature_only_those_fail_that_would_use_xdp() {
+        let config = parse("datapath = 'xdp'");
+        config.client_options().attach_datapath().unwrap();
+
+        let client = parse("client.datapath = 'xdp'").client_options();
+        for error in [config.attach_datapath(NodeId(1)).unwrap_err(), client.attach_datapath().unwrap_err()] {
+            assert!(error.to_string().contains("the `xdp` feature"), "{error}");
+        }
+    }
+
+    #[test]
+    fn an_unknown_datapath_is_refused_in_both_keys() {
+        for text in ["datapath = 'dpdk'", "client.datapath = 'dpdk'"] {
+            let error = ClusterConfig::parse(text).unwrap_err().to_string();
+            assert!(error.contains("\"dpdk\" does not exist"), "{error}");
+        }
+    }
+
+    #[test]
+    fn kernel_bypass_needs_authenticated_packets() {
+        register_probe();
+        for datapath in ["datapath = \"xdp\"", "datapath = \"probe\"", "client.datapath = \"xdp\""] {
+            parse(&format!("{datapath}\nfaults.loss = 0.1"));
+            for plain in ["insecure = true", "sessionless_clients = true"] {
+                let error = ClusterConfig::parse(&format!("{datapath}\n{plain}")).unwrap_err().to_string();
+                assert!(error.starts_with(datapath) && error.contains(plain), "{error}");
+            }
+        }
+
+        let client = ClientOptions { datapath: "probe".to_owned(), ..parse("insecure = true").client_options() };
+        let error = client.attach_datapath().unwrap_err().to_string();
+        assert!(error.contains("remove `insecure`"), "{error}");
+    }
+
+    #[test]
+    fn an_interface_that_does_not_exist_is_named() {
+        register_probe();
+        let config = parse("datapath = 'probe'\nfan_out = 'unicast'\ninterface = 'absent0'");
+        let error = config.attach_datapath(NodeId(1)).unwrap_err().to_string();
+        assert!(error.contains("no network interface \"absent0\""), "{error}");
+    }
+
+    #[test]
+    fn auto_is_the_interface_with_the_own_address_and_otherwise_the_route_to_the_nodes() {
+        register_probe();
+        let loopback = Interface::Loopback.resolve().unwrap().name;
+        let mut config = parse("datapath = 'probe'\nfan_out = 'unicast'\nclient.datapath = 'probe'");
+        assert_eq!(probed(config.attach_datapath(NodeId(2))), loopback);
+
+        let is_card = |card: &LocalInterface| card.up && !card.loopback && !card.addresses.is_empty();
+        let card = interfaces().unwrap().into_iter().find(is_card).ok_or("this host has only loopback");
+        let card = prerequisites::require!("interface", card);
+        let own = Address::new(card.addresses[0], 7401);
+        assert_eq!(probed(config.attach_datapath_at(Some(own))), card.name);
+
+        config.nodes[0].peers = own;
+        config.nodes[1].peers = "198.51.100.2:7401".parse().unwrap();
+        assert_eq!(probed(config.attach_datapath(NodeId(2))), card.name, "behind NAT");
+        assert_eq!(probed(config.client_options().attach_datapath()), card.name);
+
+        config.interface = "loopback".to_owned();
+        assert_eq!(probed(config.attach_datapath(NodeId(1))), loopback);
+    }
+}
