@@ -1,14 +1,15 @@
 //! Helpers with which a conformance check opens datapaths, sends and receives. They panic if the
 //! datapath misbehaves.
 
-use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
+use std::net::UdpSocket;
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::time::Duration;
 
 use bytes::Bytes;
 use r2p2::{Address, Instant};
-use r2p2_udp::{Clock, Datapath, Provider, ReceiveBatch, Setup, SocketId, SocketOptions, TransmitBatch, Wake};
-use socket2::{Domain, SockRef, Socket, Type};
+use r2p2_udp::{Clock, Datapath, ReceiveBatch, Setup, SocketId, SocketOptions, TransmitBatch, Wake};
+
+use super::host::Host;
 
 /// The first socket of a datapath.
 pub(super) const FIRST: SocketId = SocketId(0);
@@ -16,15 +17,16 @@ pub(super) const FIRST: SocketId = SocketId(0);
 /// Test fixture for one implementation of UDP I/O (a datapath). It opens instances of that
 /// implementation, and sends datagrams between them.
 pub(super) struct Bench {
-    provider: Provider,
-    ip: Ipv4Addr,
+    here: Host,
+    /// `None` if the receivers are on the same host as the senders.
+    there: Option<Host>,
     timeout: Duration,
     clock: Clock,
 }
 
 impl Bench {
-    pub(super) fn new(provider: Provider, ip: Ipv4Addr, timeout: Duration) -> Self {
-        Self { provider, ip, timeout, clock: Clock::new() }
+    pub(super) fn new(here: Host, there: Option<Host>, timeout: Duration) -> Self {
+        Self { here, there, timeout, clock: Clock::new() }
     }
 
     /// Runs a check, and returns the message of its panic. A thread that hangs is left behind.
@@ -55,25 +57,24 @@ impl Bench {
         self.now() + self.timeout
     }
 
-    pub(super) fn bind(&self) -> UdpSocket {
-        let socket = UdpSocket::bind((self.ip, 0)).expect("the address of the suite belongs to this machine");
-        SockRef::from(&socket).set_multicast_if_v4(&self.ip).expect("the address has an interface");
-        socket
+    /// The host of the senders.
+    pub(super) fn here(&self) -> &Host {
+        &self.here
     }
 
-    /// Returns a socket that has joined a group. With port 0 the system chooses the port.
-    pub(super) fn join(&self, group: Ipv4Addr, port: u16) -> UdpSocket {
-        let join = || {
-            let socket = Socket::new(Domain::IPV4, Type::DGRAM, None)?;
-            socket.set_reuse_address(true)?;
-            socket.bind(&SocketAddr::from((group, port)).into())?;
-            socket.join_multicast_v4(&group, &self.ip).map(|()| socket)
-        };
-        join().expect("this machine can join a multicast group").into()
+    /// The host of the receivers.
+    pub(super) fn there(&self) -> &Host {
+        self.there.as_ref().unwrap_or(&self.here)
     }
 
+    pub(super) fn has_two_hosts(&self) -> bool {
+        self.there.is_some()
+    }
+
+    /// Opens a datapath on the host that the sockets belong to.
     pub(super) fn open_with(
         &self,
+        host: &Host,
         sockets: Vec<UdpSocket>,
         options: SocketOptions,
         spin: Duration,
@@ -83,24 +84,25 @@ impl Bench {
         for socket in sockets {
             setup.add_socket(socket, options);
         }
-        self.provider.open(setup).expect("the datapath opens")
+        host.open(setup)
     }
 
-    /// Opens a datapath with one socket.
+    /// Opens a sender with one socket.
     pub(super) fn open(&self, options: SocketOptions) -> Box<dyn Datapath> {
-        self.open_with(vec![self.bind()], options, Duration::ZERO)
+        self.open_with(&self.here, vec![self.here.bind()], options, Duration::ZERO)
     }
 
     /// Opens a sender and a receiver with one socket each.
     pub(super) fn pair(&self, options: SocketOptions) -> [Box<dyn Datapath>; 2] {
-        [self.open(options), self.open(options)]
+        [self.open(options), self.open_with(self.there(), vec![self.there().bind()], options, Duration::ZERO)]
     }
 
-    /// Opens three datapaths with one socket each. They wait in different ways: by blocking, by
+    /// Opens three receivers with one socket each. They wait in different ways: by blocking, by
     /// spinning first, and only by spinning.
     pub(super) fn each_spin(&self) -> impl Iterator<Item = Box<dyn Datapath>> {
         let spins = [Duration::ZERO, Duration::from_micros(50), Duration::MAX];
-        spins.into_iter().map(|spin| self.open_with(vec![self.bind()], SocketOptions::default(), spin))
+        let host = self.there();
+        spins.into_iter().map(move |spin| self.open_with(host, vec![host.bind()], SocketOptions::default(), spin))
     }
 
     /// Waits until a socket is readable.

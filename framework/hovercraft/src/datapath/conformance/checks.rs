@@ -13,6 +13,7 @@ use r2p2_udp::{DATAGRAM_MAX, Datapath, ReceiveBatch, SocketId, SocketOptions, Tr
 use socket2::{Domain, Socket, Type};
 
 use super::bench::{Bench, FIRST, contents, send, take, wait_unwoken};
+use super::host::Host;
 
 pub(super) const MULTICAST: &str = "multicast_reaches_each_member_of_its_group_once";
 
@@ -77,19 +78,25 @@ fn counters_count_datagrams_and_bytes(bench: &Bench) {
 }
 
 fn each_socket_receives_its_own_datagrams(bench: &Bench) {
-    let sockets: Vec<_> = (0..4).map(|_| bench.bind()).collect();
-    let addresses: Vec<Address> =
-        sockets.iter().map(|socket| socket.local_addr().expect("it is bound").into()).collect();
-    let mut datapath = bench.open_with(sockets, SocketOptions::default(), Duration::ZERO);
+    let open = |host: &Host| {
+        let sockets: Vec<_> = (0..4).map(|_| host.bind()).collect();
+        let addresses: Vec<Address> =
+            sockets.iter().map(|socket| socket.local_addr().expect("it is bound").into()).collect();
+        (bench.open_with(host, sockets, SocketOptions::default(), Duration::ZERO), addresses)
+    };
+    let (mut left, sources) = open(bench.here());
+    let (mut right, destinations) = open(bench.there());
+
     let mut batch = TransmitBatch::new();
     for from in 0..4 {
-        assert_eq!(datapath.local_address(SocketId(from)), addresses[from], "the address of a socket");
-        batch.push(SocketId(from), addresses[(from + 1) % 4], Bytes::from(vec![from as u8]));
+        assert_eq!(left.local_address(SocketId(from)), sources[from], "the address of a socket");
+        batch.push(SocketId(from), destinations[(from + 1) % 4], Bytes::from(vec![from as u8]));
     }
-    datapath.transmit(&mut batch).expect("the sockets are usable");
-    for (from, address) in addresses.into_iter().enumerate() {
+    left.transmit(&mut batch).expect("the sockets are usable");
+
+    for (from, address) in sources.into_iter().enumerate() {
         let to = SocketId((from + 1) % 4);
-        let batch = bench.receive(&mut *datapath, to, 1);
+        let batch = bench.receive(&mut *right, to, 1);
         assert!(batch.iter().all(|it| (it.socket, it.from, it.bytes) == (to, address, &[from as u8])), "{to:?}");
     }
 }
@@ -155,29 +162,35 @@ fn a_datagram_that_cannot_be_sent_affects_no_other(bench: &Bench) {
     let [mut left, mut right] = bench.pair(SocketOptions::default());
     let open = right.local_address(FIRST);
     // If another process binds this port during the check, it only receives a few bytes.
-    let closed = bench.bind().local_addr().expect("the socket is bound").into();
+    let closed = bench.there().bind().local_addr().expect("the socket is bound").into();
     send(&mut *left, &[closed, Address::new(open.ip(), 0), open], numbered(10));
+    assert!(contents(&bench.receive(&mut *right, FIRST, 10)) == numbered(10), "the other datagrams have changed");
+
+    // Only one batch is in flight at a time, because two batches may reach different receive queues.
     let errors = left.counters(FIRST).transmit_errors;
     send(&mut *left, &[open], [vec![0; DATAGRAM_MAX + 1], vec![10; 10]]);
-    assert!(contents(&bench.receive(&mut *right, FIRST, 11)) == numbered(11), "the other datagrams have changed");
+    assert_eq!(contents(&bench.receive(&mut *right, FIRST, 1)), [[10; 10]], "the datagram after one that is too large");
     assert_eq!(left.counters(FIRST).transmit_errors, errors + 1, "a datagram beyond the limit of UDP is an error");
 }
 
 fn a_socket_without_a_port_is_never_readable(bench: &Bench) {
     let unbound = Socket::new(Domain::IPV4, Type::DGRAM, None).expect("a socket can be opened");
-    let mut datapath = bench.open_with(vec![unbound.into()], SocketOptions::default(), Duration::ZERO);
+    let mut datapath = bench.open_with(bench.here(), vec![unbound.into()], SocketOptions::default(), Duration::ZERO);
     assert_eq!(wait_unwoken(&mut *datapath, bench.now() + Duration::from_millis(1)), Wake::Deadline);
     assert_eq!(take(&mut *datapath, FIRST, 1, &mut ReceiveBatch::new()), 0);
 }
 
 fn multicast_reaches_each_member_of_its_group_once(bench: &Bench) {
     let [group, other] = [1, 2].map(|last| Ipv4Addr::new(239, 77, 40, last));
-    let first = bench.join(group, 0);
+    let here = bench.here();
+    let there = bench.there();
+    let first = here.join(group, 0);
     let port = first.local_addr().expect("the socket is bound").port();
-    let open = |sockets| bench.open_with(sockets, SocketOptions::default(), Duration::ZERO);
+    let open = |host, sockets| bench.open_with(host, sockets, SocketOptions::default(), Duration::ZERO);
     // A node hears its own multicast too.
-    let mut sender = open(vec![bench.bind(), first]);
-    let (mut member, mut stranger) = (open(vec![bench.join(group, port)]), open(vec![bench.join(other, port)]));
+    let mut sender = open(here, vec![here.bind(), first]);
+    let mut member = open(there, vec![there.join(group, port)]);
+    let mut stranger = open(there, vec![there.join(other, port)]);
     send(&mut *sender, &[Address::v4(group, port)], numbered(20));
     send(&mut *sender, &[Address::v4(other, port)], [b"other".to_vec()]);
     let from = sender.local_address(FIRST);
@@ -228,10 +241,12 @@ fn a_full_queue_counts_what_it_drops(bench: &Bench) {
     }
     let unsent = left.counters(FIRST).datagrams_dropped_send_buffer_full + left.counters(FIRST).transmit_errors;
     let unread = right.counters(FIRST).datagrams_dropped_kernel;
-    assert_eq!(
-        numbers.len() as u64 + unsent + unread,
-        u64::from(FLOOD),
-        "{unsent} count as unsent, {unread} as dropped"
+    let missing = u64::from(FLOOD) - numbers.len() as u64;
+    // A network between two hosts may drop a part of the flood, which neither of them can count.
+    let least = if bench.has_two_hosts() { 1 } else { missing };
+    assert!(
+        (least..=missing).contains(&(unsent + unread)),
+        "{missing} datagrams are missing, but {unsent} count as unsent, {unread} as dropped"
     );
 }
 
@@ -246,17 +261,25 @@ fn a_wait_ends_at_its_deadline_and_not_before(bench: &Bench) {
 }
 
 fn waits_report_a_socket_until_it_is_empty(bench: &Bench) {
+    let mut other = bench.open(SocketOptions::default());
     for mut datapath in bench.each_spin() {
-        let own = [datapath.local_address(FIRST)];
-        (0..3).for_each(|_| send(&mut *datapath, &own, [vec![1]]));
-        for _ in 0..3 {
-            bench.wait_readable(&mut *datapath);
-            assert_eq!(wait_unwoken(&mut *datapath, Instant::ZERO), Wake::Readable, "with a past deadline too");
-            assert!(datapath.readable(FIRST), "`readable` hides a datagram");
-            assert_eq!(take(&mut *datapath, FIRST, 1, &mut ReceiveBatch::new()), 1);
-        }
-        assert_eq!(wait_unwoken(&mut *datapath, Instant::ZERO), Wake::Deadline, "the socket is empty");
+        let to = [datapath.local_address(FIRST)];
+        // A datapath that bypasses the kernel receives its own datagrams on another path than those of others.
+        (0..3).for_each(|_| send(&mut *datapath, &to, [vec![1]]));
+        take_one_by_one(bench, &mut *datapath, 3);
+        (0..3).for_each(|_| send(&mut *other, &to, [vec![1]]));
+        take_one_by_one(bench, &mut *datapath, 3);
     }
+}
+
+fn take_one_by_one(bench: &Bench, datapath: &mut dyn Datapath, count: usize) {
+    for _ in 0..count {
+        bench.wait_readable(datapath);
+        assert_eq!(wait_unwoken(datapath, Instant::ZERO), Wake::Readable, "with a past deadline too");
+        assert!(datapath.readable(FIRST), "`readable` hides a datagram");
+        assert_eq!(take(datapath, FIRST, 1, &mut ReceiveBatch::new()), 1);
+    }
+    assert_eq!(wait_unwoken(datapath, Instant::ZERO), Wake::Deadline, "the socket is empty");
 }
 
 fn a_datagram_ends_a_wait_that_has_begun(bench: &Bench) {

@@ -9,25 +9,32 @@
 //!
 //! The checks open several datapaths in this process, and send between them. They expect that a few
 //! hundred short datagrams arrive without loss. None of them measures speed.
+//!
+//! Datagrams within one host never reach a network card. So a datapath that bypasses the kernel needs
+//! [a second host](Suite::second_host).
 
 mod bench;
 mod checks;
+mod host;
 #[cfg(test)]
 mod tests;
 
 use std::fmt;
 use std::net::Ipv4Addr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use r2p2_udp::Provider;
 
 use self::bench::Bench;
+use self::host::Host;
 
 /// The conformance suite for one kind of datapath.
 #[derive(Clone, Debug)]
 pub struct Suite {
     provider: Provider,
     ip: Ipv4Addr,
+    second_host: Option<Host>,
     timeout: Duration,
     skipped: Vec<&'static str>,
 }
@@ -35,14 +42,47 @@ pub struct Suite {
 impl Suite {
     /// Creates the suite with all checks, on loopback, and with a timeout of 20 s.
     pub fn new(provider: Provider) -> Self {
-        Self { provider, ip: Ipv4Addr::LOCALHOST, timeout: Duration::from_secs(20), skipped: Vec::new() }
+        Self {
+            provider,
+            ip: Ipv4Addr::LOCALHOST,
+            second_host: None,
+            timeout: Duration::from_secs(20),
+            skipped: Vec::new(),
+        }
     }
 
-    /// Sets the address of this machine to which all sockets are bound, and whose interface carries
+    /// Sets the address of this host to which its sockets are bound, and whose interface carries
     /// the multicast.
     #[must_use]
     pub fn at(mut self, ip: Ipv4Addr) -> Self {
         self.ip = ip;
+        self
+    }
+
+    /// Puts the receivers of the checks on a second host, so that their datagrams cross a link.
+    ///
+    /// That host has the address `ip`, and opens its datapaths with `provider`. It is usually a
+    /// network namespace. The suite creates its sockets and datapaths on new threads, and calls `enter`
+    /// first on each of them. `enter` moves its thread to the host, or panics. Afterwards the datapaths
+    /// are used by threads of the first host, which is that of the thread that calls [`run`](Self::run).
+    ///
+    /// Both hosts must be on one link. It must keep the order of datagrams, and flood multicast,
+    /// because the checks send to a group immediately after they have joined it.
+    ///
+    /// ```no_run
+    /// use hovercraft::datapath::{Provider, Suite};
+    ///
+    /// # fn enter_namespace(_: &str) {}
+    /// # let [first_card, second_card] = [Provider::default(), Provider::default()];
+    /// Suite::new(first_card)
+    ///     .at([10, 0, 0, 1].into())
+    ///     .second_host(second_card, [10, 0, 0, 2].into(), || enter_namespace("/run/netns/second"))
+    ///     .run()
+    ///     .unwrap();
+    /// ```
+    #[must_use]
+    pub fn second_host(mut self, provider: Provider, ip: Ipv4Addr, enter: impl Fn() + Send + Sync + 'static) -> Self {
+        self.second_host = Some(Host::new(provider, ip, Some(Arc::new(enter))));
         self
     }
 
@@ -69,7 +109,8 @@ impl Suite {
     pub fn run(&self) -> Result<Vec<&'static str>, Failures> {
         let (mut passed, mut failed) = (Vec::new(), Vec::new());
         for &(name, check) in checks::ALL.iter().filter(|(name, _)| !self.skipped.contains(name)) {
-            match Bench::new(self.provider.clone(), self.ip, self.timeout).run(name, check) {
+            let here = Host::new(self.provider.clone(), self.ip, None);
+            match Bench::new(here, self.second_host.clone(), self.timeout).run(name, check) {
                 Ok(()) => passed.push(name),
                 Err(why) => failed.push((name, why)),
             }

@@ -17,8 +17,8 @@ const COUNTS_OF_DROPS: &str = "a_full_queue_counts_what_it_drops";
 fn suite(provider: Provider) -> Suite {
     let trial = || {
         let (bench, group) = (bench(Provider::default()), Ipv4Addr::new(239, 77, 40, 3));
-        let member = bench.join(group, 0);
-        bench.bind().send_to(b"trial", member.local_addr()?)?;
+        let member = bench.here().join(group, 0);
+        bench.here().bind().send_to(b"trial", member.local_addr()?)?;
         member.set_read_timeout(Some(Duration::from_secs(1)))?;
         member.recv(&mut [0; 8])
     };
@@ -29,7 +29,7 @@ fn suite(provider: Provider) -> Suite {
 }
 
 fn bench(provider: Provider) -> Bench {
-    Bench::new(provider, Ipv4Addr::LOCALHOST, Duration::from_secs(60))
+    Bench::new(Host::new(provider, Ipv4Addr::LOCALHOST, None), None, Duration::from_secs(60))
 }
 
 fn built_in() -> impl Iterator<Item = Provider> {
@@ -67,7 +67,7 @@ fn a_socket_for_both_families_exchanges_datagrams_with_ipv4() {
     for bench in built_in().map(bench) {
         let both = require!("ipv6", UdpSocket::bind("[::]:0"));
         let at = Address::v4(Ipv4Addr::LOCALHOST, both.local_addr().unwrap().port());
-        let mut both = bench.open_with(vec![both], SocketOptions::default(), Duration::ZERO);
+        let mut both = bench.open_with(bench.here(), vec![both], SocketOptions::default(), Duration::ZERO);
         let mut other = bench.open(SocketOptions::default());
         send(&mut *both, &[other.local_address(FIRST)], [vec![1]]);
         assert!(bench.receive(&mut *other, FIRST, 1).iter().all(|received| received.from == at));
@@ -84,7 +84,7 @@ fn a_socket_at_all_addresses_sends_from_the_chosen_one() {
         built_in().flat_map(|provider| ["0.0.0.0:0", "[::]:0"].map(|at| (bench(provider.clone()), at)))
     {
         let Some(all) = prerequisites::check("ipv6", UdpSocket::bind(wildcard)) else { continue };
-        let mut left = bench.open_with(vec![all], SocketOptions::default(), Duration::ZERO);
+        let mut left = bench.open_with(bench.here(), vec![all], SocketOptions::default(), Duration::ZERO);
         let mut right = bench.open(SocketOptions::default());
         for (chosen, seen) in [(Some(source.into()), source), (None, Ipv4Addr::LOCALHOST)] {
             left.sender().set_source(FIRST, chosen);
