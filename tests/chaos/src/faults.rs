@@ -86,7 +86,7 @@ impl Faults {
     }
 
     fn move_node(&self, testbed: &mut Testbed, target: Target) -> io::Result<Option<FaultResult>> {
-        // A delay belongs to the interface.
+        // A delay belongs to the port of the bridge, which a move replaces.
         let is_delayed = |id: u16| {
             self.undo.iter().any(|(_, undo)| matches!(undo, Undo::RemoveDelay(host) if *host == Host::Node(id)))
         };
@@ -178,14 +178,10 @@ impl Faults {
         testbed.note(&format!(
             "drop {percent} % of {cast:?} datagrams between {one} and {names} (direction: {direction:?}) for {span:?}"
         ));
-        let (rule, hosts) = self.links.add(rules);
-        self.filter(testbed, &hosts)?;
+        let rule = self.links.add(rules);
+        testbed.namespaces.filter(&self.links)?;
         self.undo.push((testbed.clock.now() + span, Undo::Links(rule)));
         Ok(Some(FaultResult::Done))
-    }
-
-    fn filter(&self, testbed: &Testbed, hosts: &[Host]) -> io::Result<()> {
-        hosts.iter().try_for_each(|host| testbed.namespaces.filter(*host, &self.links.script(*host)))
     }
 
     fn add_delay(
@@ -212,8 +208,6 @@ impl Faults {
     pub(super) fn heal(&mut self, testbed: &mut Testbed) -> io::Result<()> {
         testbed.note("heal all faults");
         self.undo_due(testbed, Instant::FAR_FUTURE)?;
-        let hosts = self.links.clear();
-        self.filter(testbed, &hosts)?;
         testbed.group.clear_start_delays(testbed.clock.now());
         Ok(())
     }
@@ -222,8 +216,8 @@ impl Faults {
         while let Some(at) = self.undo.iter().position(|(at, _)| *at <= until) {
             match self.undo.swap_remove(at).1 {
                 Undo::Links(rule) => {
-                    let hosts = self.links.remove(rule);
-                    self.filter(testbed, &hosts)?;
+                    self.links.remove(rule);
+                    testbed.namespaces.filter(&self.links)?;
                 }
                 Undo::Continue(host) => _ = testbed.group.process(host).map(|process| process.signal(libc::SIGCONT)),
                 Undo::Hogs(hogs) => drop(hogs),

@@ -14,6 +14,7 @@
 //!   commands and restarts) and `stability` (the checks after the faults). They act on the
 //!   `testbed`, which learns the current members and leader from `watch`.
 //! - [`leaders`]: the leader of each term, and whether a fault explains each change.
+//! - [`rings`]: how many datagrams have bypassed the kernel.
 //! - [`report`]: the result of a run.
 //!
 //! The first four modules make the decisions and are pure; the others do I/O. A run consists of
@@ -38,6 +39,7 @@ pub mod namespaces;
 pub mod plan;
 pub mod process;
 pub mod report;
+pub mod rings;
 pub mod run;
 pub mod schedule;
 pub mod setup;

@@ -1,13 +1,14 @@
 //! Datagram loss between hosts, as nftables rules.
 //!
-//! Every rule drops datagrams that *arrive* at a host, selected by their sender. So both directions
-//! of a link are independent, and so are multicast and unicast. The third byte of an address is
-//! ignored, so a rule follows a host that moves.
+//! The rules are on the bridge, because the firewall of a host does not see the datagrams that bypass
+//! its kernel. Every rule drops datagrams on their way *to* a host, selected by their sender. So both
+//! directions of a link are independent, and so are multicast and unicast. The third byte of an address
+//! is ignored, so a rule follows a host that moves.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
-use super::setup::{Host, address};
+use super::setup::{Host, Network, address};
 
 /// Selects datagrams by destination.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -25,7 +26,7 @@ pub enum Cast {
 pub struct Rule {
     /// Sender.
     pub from: Host,
-    /// Receiver, where the datagrams are dropped.
+    /// Receiver, at whose port of the bridge the datagrams are dropped.
     pub to: Host,
     /// Datagrams that are affected.
     pub cast: Cast,
@@ -44,35 +45,29 @@ pub struct Links {
 }
 
 impl Links {
-    /// Adds rules. Returns their id, and the hosts whose scripts change.
-    pub fn add(&mut self, rules: Vec<Rule>) -> (Id, Vec<Host>) {
+    /// Adds rules, and returns their id.
+    pub fn add(&mut self, rules: Vec<Rule>) -> Id {
         let id = self.next;
         self.next += 1;
-        let hosts = receivers(&rules);
         self.rules.insert(id, rules);
-        (id, hosts)
+        id
     }
 
-    /// Removes the rules with this id. Returns the hosts whose scripts change.
-    pub fn remove(&mut self, id: Id) -> Vec<Host> {
-        receivers(&self.rules.remove(&id).unwrap_or_default())
+    /// Removes the rules with this id.
+    pub fn remove(&mut self, id: Id) {
+        self.rules.remove(&id);
     }
 
-    /// Removes all rules. Returns the hosts whose scripts change.
-    pub fn clear(&mut self) -> Vec<Host> {
-        receivers(&std::mem::take(&mut self.rules).into_values().flatten().collect::<Vec<_>>())
-    }
-
-    /// The complete nftables script for a host, which replaces the previous rules. Counters of
+    /// The complete nftables script for the bridge, which replaces the previous rules. Counters of
     /// dropped datagrams are kept.
-    pub fn script(&self, host: Host) -> String {
-        let mut script = "add table ip chaos\n\
-            add counter ip chaos multicast\n\
-            add counter ip chaos unicast\n\
-            add chain ip chaos arriving { type filter hook input priority 0; }\n\
-            flush chain ip chaos arriving\n"
+    pub fn script(&self, network: Network) -> String {
+        let mut script = "add table bridge chaos\n\
+            add counter bridge chaos multicast\n\
+            add counter bridge chaos unicast\n\
+            add chain bridge chaos links { type filter hook forward priority 0; }\n\
+            flush chain bridge chaos links\n"
             .to_owned();
-        for rule in self.rules.values().flatten().filter(|rule| rule.to == host) {
+        for rule in self.rules.values().flatten() {
             let casts: &[Cast] = match &rule.cast {
                 Cast::Any => &[Cast::Multicast, Cast::Unicast],
                 one => std::slice::from_ref(one),
@@ -81,7 +76,8 @@ impl Links {
                 let (is, counter) = if *cast == Cast::Multicast { ("", "multicast") } else { (" !=", "unicast") };
                 _ = write!(
                     script,
-                    "add rule ip chaos arriving ip saddr & 255.255.0.255 == {} ip daddr{is} 224.0.0.0/4",
+                    "add rule bridge chaos links oifname \"{}\" ip saddr & 255.255.0.255 == {} ip daddr{is} 224.0.0.0/4",
+                    network.port(rule.to),
                     address(rule.from)
                 );
                 if rule.percent < 100 {
@@ -116,13 +112,6 @@ pub fn dropped(listing: &str) -> (u64, u64) {
     (multicast, unicast)
 }
 
-fn receivers(rules: &[Rule]) -> Vec<Host> {
-    let mut hosts: Vec<_> = rules.iter().map(|rule| rule.to).collect();
-    hosts.sort_unstable();
-    hosts.dedup();
-    hosts
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -131,45 +120,36 @@ mod tests {
         Rule { from, to, cast, percent }
     }
 
+    fn rules(links: &Links) -> Vec<String> {
+        let script = links.script(Network::Nat);
+        script.lines().filter_map(|line| line.strip_prefix("add rule bridge chaos links ")).map(str::to_owned).collect()
+    }
+
     #[test]
-    fn scripts_contain_the_rules_of_their_receiver_only() {
+    fn each_rule_applies_at_the_port_of_its_receiver() {
         let mut links = Links::default();
-        let (one, changed) = links.add(vec![
+        let first = links.add(vec![
             rule(Host::Node(1), Host::Node(2), Cast::Multicast, 100),
             rule(Host::Clients, Host::Node(3), Cast::Unicast, 7),
         ]);
-        assert_eq!(changed, [Host::Node(2), Host::Node(3)]);
-        let (_, changed) = links.add(vec![rule(Host::Node(2), Host::Clients, Cast::Any, 100)]);
-        assert_eq!(changed, [Host::Clients]);
-        let rules = |host| -> Vec<String> {
-            let script = links.script(host);
-            script
-                .lines()
-                .filter_map(|line| line.strip_prefix("add rule ip chaos arriving "))
-                .map(str::to_owned)
-                .collect()
-        };
-        assert_eq!(
-            rules(Host::Node(2)),
-            ["ip saddr & 255.255.0.255 == 10.77.0.1 ip daddr 224.0.0.0/4 counter name multicast drop"]
-        );
-        let seven = "ip saddr & 255.255.0.255 == 10.77.0.100 ip daddr != 224.0.0.0/4 numgen random mod 100 < 7 counter name unicast drop";
-        assert_eq!(rules(Host::Node(3)), [seven]);
-        let all = ["", " !="].map(|is| format!("ip saddr & 255.255.0.255 == 10.77.0.2 ip daddr{is} 224.0.0.0/4"));
-        assert!(rules(Host::Clients).iter().zip(all).all(|(rule, begin)| rule.starts_with(&begin)));
-        assert_eq!(rules(Host::Clients).len(), 2);
-        assert_eq!(rules(Host::Node(1)), [""; 0]);
+        let second = links.add(vec![rule(Host::Node(2), Host::Clients, Cast::Any, 100)]);
+        let expected = [
+            r#"oifname "v-n2" ip saddr & 255.255.0.255 == 10.77.0.1 ip daddr 224.0.0.0/4 counter name multicast drop"#,
+            r#"oifname "v-n3" ip saddr & 255.255.0.255 == 10.77.0.100 ip daddr != 224.0.0.0/4 numgen random mod 100 < 7 counter name unicast drop"#,
+            r#"oifname "v-nat" ip saddr & 255.255.0.255 == 10.77.0.2 ip daddr 224.0.0.0/4 counter name multicast drop"#,
+            r#"oifname "v-nat" ip saddr & 255.255.0.255 == 10.77.0.2 ip daddr != 224.0.0.0/4 counter name unicast drop"#,
+        ];
+        assert_eq!(rules(&links), expected);
 
-        assert_eq!(links.remove(one), [Host::Node(2), Host::Node(3)]);
-        assert_eq!(links.remove(one), []);
-        assert!(!links.script(Host::Node(2)).contains("drop"));
-        assert_eq!(links.clear(), [Host::Clients]);
-        assert_eq!(links, Links { next: 2, ..Links::default() });
+        links.remove(first);
+        assert_eq!(rules(&links), expected[2..]);
+        links.remove(second);
+        assert_eq!(rules(&links), [""; 0]);
     }
 
     #[test]
     fn drop_counters_are_parsed() {
-        let listing = "table ip chaos {\n\tcounter multicast {\n\t\tpackets 12 bytes 3400\n\t}\n\tcounter unicast {\n\t\t\
+        let listing = "table bridge chaos {\n\tcounter multicast {\n\t\tpackets 12 bytes 3400\n\t}\n\tcounter unicast {\n\t\t\
             packets 5 bytes 340\n\t}\n}\n";
         assert_eq!(dropped(listing), (12, 5));
         assert_eq!(dropped(""), (0, 0));

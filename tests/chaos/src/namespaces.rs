@@ -1,5 +1,7 @@
 //! Network namespaces: one that encloses the whole run, and in it one per host, connected by a
 //! bridge.
+//!
+//! All network faults are injected at the ports of the bridge, so they affect every datapath alike.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -9,7 +11,9 @@ use std::net::Ipv4Addr;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use super::links;
+use serde_json::Value;
+
+use super::links::{self, Links};
 use super::setup::{Host, INTERFACE, Network, OPERATOR, address};
 
 /// Required tools, with the Debian packages that provide them.
@@ -21,7 +25,8 @@ pub const HOSTS: &str = "/run/hosts";
 
 /// Short script that succeeds only if the namespaces permit all that a run needs.
 const TRIAL: &str = "mount -t tmpfs tmpfs /run && mkdir /run/netns && ip link add trial0 type bridge && ip netns add trial \
-    && ip link add trial1 type veth peer name trial2 netns trial && ip netns exec trial nft add table ip trial";
+    && ip link add trial1 type veth peer name trial2 netns trial && ip netns exec trial nft add table ip trial \
+    && nft 'add table bridge trial; add chain bridge trial links { type filter hook forward priority 0; }'";
 
 /// Returns the command prefix that runs a program in new namespaces with all necessary permissions.
 ///
@@ -52,6 +57,29 @@ pub fn namespace_command() -> Result<Vec<OsString>, String> {
         }
     }
     Err(format!("the system does not permit network namespaces: {why}"))
+}
+
+/// Checks that this process may use the `xdp` datapath, by attaching to an interface in a new namespace.
+///
+/// # Errors
+/// What is missing.
+#[cfg(target_os = "linux")]
+pub fn check_xdp() -> io::Result<()> {
+    let trial = || {
+        hovercraft_platform::network::enter_namespace(None)?;
+        sh(&format!("ip link add {INTERFACE} up type veth peer name peer"))?;
+        r2p2_xdp::provider().attach(INTERFACE).map(drop).map_err(io::Error::other)
+    };
+    std::thread::spawn(trial).join().expect("the trial does not panic")
+}
+
+/// Reports that this system has no `xdp` datapath.
+///
+/// # Errors
+/// Always.
+#[cfg(not(target_os = "linux"))]
+pub fn check_xdp() -> io::Result<()> {
+    Err(hovercraft_platform::needs_linux("the xdp datapath"))
 }
 
 /// Mechanism for delaying datagrams.
@@ -117,6 +145,8 @@ impl Namespaces {
             namespaces.delays = delays;
             if namespaces.add_delay(hosts[0], Duration::from_millis(1)).is_ok() {
                 namespaces.remove_delay(hosts[0])?;
+                // The frames of this trial must not count as delayed.
+                sh(&format!("ip link del {}", detour(hosts[0])))?;
                 return Ok(namespaces);
             }
         }
@@ -194,38 +224,45 @@ impl Namespaces {
         hovercraft_platform::network::enter_namespace(Some(&File::open(path(host))?))
     }
 
-    /// Applies an nftables script on this host.
+    /// Makes the bridge drop what `links` describes, in place of the previous rules.
     ///
     /// # Errors
     /// The error output of nftables.
-    pub fn filter(&self, host: Host, script: &str) -> io::Result<()> {
-        let words = Self::enter(host);
-        let mut command = Command::new(&words[0]);
-        command.args(&words[1..]).args(["nft", "-f", "-"]);
-        finish(command, script.as_bytes())
+    pub fn filter(&self, links: &Links) -> io::Result<()> {
+        finish(Command::new("nft").args(["-f", "-"]), links.script(self.network).as_bytes()).map(drop)
     }
 
-    /// Number of datagrams dropped on this host: multicast, unicast.
-    pub fn dropped(&self, host: Host) -> (u64, u64) {
-        let words = Self::enter(host);
-        let mut command = Command::new(&words[0]);
-        command.args(&words[1..]).args(["nft", "list", "counters"]).stdin(Stdio::null());
-        command.output().map_or((0, 0), |output| links::dropped(&String::from_utf8_lossy(&output.stdout)))
+    /// Number of datagrams that the bridge has dropped: multicast, unicast.
+    ///
+    /// # Errors
+    /// If the command fails.
+    pub fn dropped(&self) -> io::Result<(u64, u64)> {
+        Ok(links::dropped(&output("nft list counters")?))
     }
 
     /// Delays what this host sends by up to `delay`.
     ///
     /// # Errors
-    /// If the command fails.
+    /// If a command fails.
     pub fn add_delay(&self, host: Host, delay: Duration) -> io::Result<()> {
         let us = delay.as_micros().max(1000);
         let how = match self.delays {
             // A quarter of the delay is jitter.
             Delays::Netem => format!("netem delay {}us {}us limit 10000", us * 3 / 4, us / 4),
             Delays::Slow => format!("tbf rate 8mbit burst 16kb latency {us}us"),
-            Delays::None => return Err(io::Error::other("the kernel provides neither netem nor tbf")),
+            Delays::None => return Err(io::Error::other("the kernel has no ifb, or neither netem nor tbf")),
         };
-        sh(&format!("tc -n {} qdisc replace dev {INTERFACE} root {how}", host.name()))
+
+        // Only outgoing frames can be queued, so those that arrive at the port take a detour through an
+        // ifb device. That stays after the fault, and counts them.
+        let port = self.network.port(host);
+        let detour = detour(host);
+        sh(&format!(
+            "(ip link show {detour} 2>/dev/null || ip link add {detour} up type ifb) \
+             && tc qdisc replace dev {detour} root {how} && tc qdisc add dev {port} ingress \
+             && tc filter add dev {port} ingress protocol all u32 match u32 0 0 action mirred egress redirect dev {detour} \
+             || {{ tc qdisc del dev {port} ingress 2>/dev/null; false; }}"
+        ))
     }
 
     /// Removes the delay of this host.
@@ -233,8 +270,22 @@ impl Namespaces {
     /// # Errors
     /// If the command fails.
     pub fn remove_delay(&self, host: Host) -> io::Result<()> {
-        sh(&format!("tc -n {} qdisc del dev {INTERFACE} root", host.name()))
+        sh(&format!("tc qdisc del dev {} ingress", self.network.port(host)))
     }
+
+    /// Number of frames that have passed through a delay.
+    ///
+    /// # Errors
+    /// If the command fails.
+    pub fn delayed(&self) -> io::Result<u64> {
+        let detours: Vec<Value> = serde_json::from_str(&output("ip -json -stats link show type ifb")?)?;
+        Ok(detours.iter().filter_map(|detour| detour["stats64"]["tx"]["packets"].as_u64()).sum())
+    }
+}
+
+/// Name of the ifb device that delays the frames of a host.
+fn detour(host: Host) -> String {
+    format!("d-{}", host.name())
 }
 
 fn path(host: Host) -> String {
@@ -250,17 +301,23 @@ fn add_namespace(name: &str) -> io::Result<()> {
 /// # Errors
 /// The script and its error output.
 pub fn sh(script: &str) -> io::Result<()> {
-    let mut command = Command::new("sh");
-    command.args(["-c", script]);
-    finish(command, b"").map_err(|error| io::Error::other(format!("{script}: {error}")))
+    output(script).map(drop)
 }
 
-fn finish(mut command: Command, input: &[u8]) -> io::Result<()> {
-    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn()?;
+/// Runs a shell script, and returns its standard output.
+///
+/// # Errors
+/// The script and its error output.
+pub fn output(script: &str) -> io::Result<String> {
+    finish(Command::new("sh").args(["-c", script]), b"").map_err(|error| io::Error::other(format!("{script}: {error}")))
+}
+
+fn finish(command: &mut Command, input: &[u8]) -> io::Result<String> {
+    let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
     child.stdin.take().expect("the stream is piped").write_all(input)?;
     let output = child.wait_with_output()?;
     match output.status.success() {
-        true => Ok(()),
+        true => Ok(String::from_utf8_lossy(&output.stdout).into_owned()),
         false => Err(io::Error::other(String::from_utf8_lossy(&output.stderr).trim().to_owned())),
     }
 }

@@ -66,6 +66,11 @@ impl Process {
         self.current.as_ref().is_some_and(processes::Process::alive)
     }
 
+    /// Id of the last process that was started, unless it was killed.
+    pub fn pid(&self) -> Option<u32> {
+        self.current.as_ref().map(processes::Process::pid)
+    }
+
     /// Starts the process in the cluster of `config`, with further `options`.
     ///
     /// # Errors

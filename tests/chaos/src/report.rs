@@ -8,11 +8,17 @@ use hovercraft_kv::checked::Findings;
 use serde_json::{Value, json};
 
 use super::leaders::Leaders;
+use super::rings::Rings;
 use super::schedule::Kind;
 use super::setup::Setup;
 
 /// Maximum number of violations to print. The first ones are the most useful.
 pub const SHOWN_MAX: usize = 20;
+/// Number of losses and partitions of which at least one must drop a datagram. A single one may rightly
+/// match nothing, such as a loss of multicast in a cluster that sends none.
+const CUTS_WITH_EFFECT: u64 = 10;
+/// The same for delays. A single one may hit a node that is paused.
+const DELAYS_WITH_EFFECT: u64 = 3;
 
 /// Result of a fault.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -51,6 +57,10 @@ pub struct Report {
     pub faults: BTreeMap<(Kind, FaultResult), u64>,
     /// Datagrams that the rules dropped: multicast, unicast.
     pub dropped: (u64, u64),
+    /// Frames that have passed through a delay.
+    pub delayed: u64,
+    /// Datagrams of the nodes with the `xdp` datapath.
+    pub rings: Rings,
     /// Number of operations, by outcome.
     pub outcomes: BTreeMap<&'static str, u64>,
     /// Number of retransmissions.
@@ -87,6 +97,8 @@ impl Report {
             rounds: 0,
             faults: BTreeMap::new(),
             dropped: (0, 0),
+            delayed: 0,
+            rings: Rings::default(),
             outcomes: BTreeMap::new(),
             retransmitted: 0,
             client_crashes: 0,
@@ -110,6 +122,28 @@ impl Report {
     /// Number of faults with this result.
     pub fn count(&self, result: FaultResult) -> u64 {
         self.faults.iter().filter(|((_, other), _)| *other == result).map(|(_, count)| count).sum()
+    }
+
+    /// Describes what the run was meant to test, and has not tested according to the counters.
+    pub fn missing_evidence(&self) -> Vec<String> {
+        let done = |kind| self.faults.get(&(kind, FaultResult::Done)).copied().unwrap_or(0);
+        let mut missing = Vec::new();
+
+        let cuts = done(Kind::Loss) + done(Kind::Partition);
+        if cuts >= CUTS_WITH_EFFECT && self.dropped == (0, 0) {
+            missing.push(format!("{cuts} losses and partitions have dropped no datagram"));
+        }
+        let delays = done(Kind::Slow);
+        if delays >= DELAYS_WITH_EFFECT && self.delayed == 0 {
+            missing.push(format!("{delays} slow links have delayed no frame"));
+        }
+
+        for (verb, share) in [("received", self.rings.received()), ("transmitted", self.rings.transmitted())] {
+            if self.setup.datapaths.has_xdp() && share.ring == 0 {
+                missing.push(format!("the nodes with xdp have {verb} none of {} datagrams through a ring", share.all));
+            }
+        }
+        missing
     }
 
     /// Whether the run passed: at least one round was checked, and there are no violations.
@@ -147,6 +181,9 @@ impl Report {
             "faults_injected": self.count(FaultResult::Done),
             "datagrams_dropped_multicast": self.dropped.0,
             "datagrams_dropped_unicast": self.dropped.1,
+            "frames_delayed": self.delayed,
+            "ring_received_datagrams": self.rings.received().ring,
+            "ring_transmitted_datagrams": self.rings.transmitted().ring,
             "operations": judgement.operations,
             "outcomes": self.outcomes,
             "retransmitted": self.retransmitted,
@@ -193,6 +230,16 @@ impl fmt::Display for Report {
             }
         }
         writeln!(f, "dropped          {} multicast and {} unicast datagrams", self.dropped.0, self.dropped.1)?;
+        writeln!(f, "delayed          {} frames", self.delayed)?;
+        if self.setup.datapaths.has_xdp() {
+            let received = self.rings.received();
+            let transmitted = self.rings.transmitted();
+            writeln!(
+                f,
+                "rings            {} of {} datagrams received, {} of {} transmitted",
+                received.ring, received.all, transmitted.ring, transmitted.all
+            )?;
+        }
         writeln!(f, "operations       {}", operations.join(", "))?;
         writeln!(f, "                 {} retransmissions, {} client crashes", self.retransmitted, self.client_crashes)?;
         writeln!(
@@ -246,10 +293,32 @@ impl fmt::Display for Report {
 
 #[cfg(test)]
 mod tests {
+    use hovercraft_core::node::{CounterValue, StatusReport};
     use r2p2::Instant;
 
-    use super::super::setup::Overrides;
+    use super::super::setup::{Datapaths, Overrides};
     use super::*;
+
+    #[test]
+    fn faults_without_an_effect_and_unused_rings_are_reported() {
+        let overrides = Overrides { datapaths: Some(Datapaths::Xdp), ..Overrides::default() };
+        let mut report = Report::new(Setup::draw(7, overrides));
+        for _ in 0..CUTS_WITH_EFFECT {
+            report.fault(Kind::Partition, FaultResult::Done);
+            report.fault(Kind::Slow, FaultResult::Done);
+        }
+        assert_eq!(report.missing_evidence().len(), 4);
+
+        report.dropped = (0, 1);
+        report.delayed = 1;
+        let counters = ["ring_received", "received", "transmitted"]
+            .map(|name| CounterValue { name: format!("socket.{name}_datagrams.peers"), value: 5 });
+        report.rings.record(1, &StatusReport { counters: counters.into(), ..StatusReport::default() });
+        assert_eq!(
+            report.missing_evidence(),
+            ["the nodes with xdp have transmitted none of 5 datagrams through a ring"]
+        );
+    }
 
     #[test]
     fn a_run_fails_with_a_violation_or_without_a_round() {

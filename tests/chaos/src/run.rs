@@ -252,10 +252,10 @@ impl Chaos {
                 }
             }
         }
-        for host in self.testbed.plan.setup.hosts() {
-            let (multicast, unicast) = self.testbed.namespaces.dropped(host);
-            self.testbed.report.dropped.0 += multicast;
-            self.testbed.report.dropped.1 += unicast;
+        self.testbed.report.dropped = self.testbed.namespaces.dropped()?;
+        self.testbed.report.delayed = self.testbed.namespaces.delayed()?;
+        for what in self.testbed.report.missing_evidence() {
+            self.testbed.violation(what);
         }
         let gap = self.load.longest_gap();
         self.testbed.report.longest_gap = gap.length;

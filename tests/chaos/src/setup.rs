@@ -23,6 +23,9 @@ const PORT: u16 = 7400;
 /// Name of the interface in every namespace, and of the bridge where the operator is.
 pub const INTERFACE: &str = "eth0";
 
+/// Name of the datapath that bypasses the kernel. Its crate is empty on other systems than Linux.
+pub const XDP: &str = "xdp";
+
 /// The network between the hosts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
 pub enum Network {
@@ -36,6 +39,21 @@ pub enum Network {
     Vxlan,
 }
 
+impl Network {
+    /// Name of the port of the bridge that leads to this host.
+    pub fn port(self, host: Host) -> String {
+        match (self, host) {
+            (Self::Nat, Host::Clients) => "v-nat".to_owned(),
+            _ => format!("v-{}", host.name()),
+        }
+    }
+
+    /// Whether processes with these datapaths can use this network. A VXLAN device has no native XDP.
+    pub fn supports(self, datapaths: Datapaths) -> bool {
+        self != Self::Vxlan || !datapaths.has_xdp()
+    }
+}
+
 /// The datapaths of the processes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, clap::ValueEnum)]
 pub enum Datapaths {
@@ -45,6 +63,17 @@ pub enum Datapaths {
     Mixed,
     /// All have `portable`.
     Portable,
+    /// Nodes, aggregator and gateway have `xdp`, and the clients `linux`. It needs root.
+    Xdp,
+    /// Nodes with an odd id and the aggregator have `xdp`, and all others `linux`. It needs root.
+    MixedXdp,
+}
+
+impl Datapaths {
+    /// Whether any process has the `xdp` datapath. No seed chooses that, because it needs root.
+    pub fn has_xdp(self) -> bool {
+        matches!(self, Self::Xdp | Self::MixedXdp)
+    }
 }
 
 /// A cluster and its load.
@@ -97,10 +126,16 @@ pub struct Overrides {
 }
 
 impl Setup {
-    /// Draws the run of this seed. A given value does not change any of the drawn ones.
+    /// Draws the run of this seed. A given value does not change any of the drawn ones, except that a
+    /// bridge replaces a drawn network that does not [support](Network::supports) the datapaths.
     pub fn draw(seed: u64, overrides: Overrides) -> Self {
         let of = |name| stream(seed, name, 0);
         let one_of = |name, count| of(name).random_range(0..count);
+        let network = [Network::Bridge, Network::Bridge, Network::NoMulticast, Network::Nat, Network::Vxlan]
+            [one_of("network", 5)];
+        let datapaths = overrides.datapaths.unwrap_or(
+            [Datapaths::Linux, Datapaths::Linux, Datapaths::Mixed, Datapaths::Portable][one_of("datapaths", 4)],
+        );
         Self {
             seed,
             nodes: overrides.nodes.unwrap_or([3, 3, 5][one_of("nodes", 3)]),
@@ -108,13 +143,8 @@ impl Setup {
                 [Mode::Hovercraft, Mode::HovercraftPlusPlus, Mode::HovercraftPlusPlus, Mode::Raft][one_of("mode", 4)],
             ),
             fan_out: overrides.fan_out.unwrap_or([FanOut::Auto, FanOut::Unicast][one_of("fan-out", 2)]),
-            network: overrides.network.unwrap_or(
-                [Network::Bridge, Network::Bridge, Network::NoMulticast, Network::Nat, Network::Vxlan]
-                    [one_of("network", 5)],
-            ),
-            datapaths: overrides.datapaths.unwrap_or(
-                [Datapaths::Linux, Datapaths::Linux, Datapaths::Mixed, Datapaths::Portable][one_of("datapaths", 4)],
-            ),
+            network: overrides.network.unwrap_or(if network.supports(datapaths) { network } else { Network::Bridge }),
+            datapaths,
             gateway: overrides.gateway.unwrap_or_else(|| of("gateway").random_ratio(1, 3)),
             durability: overrides
                 .durability
@@ -149,6 +179,9 @@ impl Setup {
         match (self.datapaths, host) {
             (Datapaths::Portable, _) | (Datapaths::Mixed, Host::Gateway) => Provider::PORTABLE,
             (Datapaths::Mixed, Host::Node(id)) if id % 2 == 0 => Provider::PORTABLE,
+            (Datapaths::Xdp, Host::Node(_) | Host::Aggregator | Host::Gateway) => XDP,
+            (Datapaths::MixedXdp, Host::Node(id)) if id % 2 == 1 => XDP,
+            (Datapaths::MixedXdp, Host::Aggregator) => XDP,
             _ => Provider::LINUX,
         }
     }
@@ -287,6 +320,17 @@ mod tests {
         assert_eq!(drawn, Setup::draw(7, Overrides::default()));
         let changed = Setup::draw(7, Overrides { nodes: Some(9), ..Overrides::default() });
         assert_eq!(changed, Setup { nodes: 9, ..drawn });
+    }
+
+    #[test]
+    fn only_the_command_line_chooses_xdp_and_it_gets_no_tunnels() {
+        for seed in 0..60 {
+            assert!(!Setup::draw(seed, Overrides::default()).datapaths.has_xdp());
+
+            let run = Setup::draw(seed, Overrides { datapaths: Some(Datapaths::Xdp), ..Overrides::default() });
+            assert_ne!(run.network, Network::Vxlan);
+            assert_eq!(run.config("/x".as_ref()).datapath, Provider::LINUX);
+        }
     }
 
     #[test]

@@ -10,6 +10,7 @@ use hovercraft_core::NodeId;
 use hovercraft_core::membership::MemberRole;
 use r2p2::Instant;
 
+use super::setup::{Host, XDP};
 use super::testbed::Testbed;
 
 /// Whether all members are voters and run, and no other node runs.
@@ -49,7 +50,14 @@ pub(super) fn replicas_are_equal(testbed: &mut Testbed, last: &mut String) -> io
     for id in testbed.group.running() {
         let Some((_, address)) = testbed.options.nodes.iter().find(|(node, _)| *node == NodeId(id)) else { continue };
         match testbed.operator.status(*address, Duration::from_millis(500)) {
-            Ok(status) => states.push((id, status.applied, status.state_hash)),
+            Ok(status) => {
+                states.push((id, status.applied, status.state_hash));
+                if testbed.plan.setup.datapath(Host::Node(id)) == XDP
+                    && let Some(pid) = testbed.group.node(id).process.pid()
+                {
+                    testbed.report.rings.record(pid, &status);
+                }
+            }
             Err(error) => {
                 *last = format!("n{id}: {error}");
                 return Ok(false);

@@ -14,22 +14,37 @@ use system_tests::{Scratch, items, program, signal, until};
 fn short_run_in_memory_with_multicast_aggregator_and_gateway() {
     let cluster = ["--durability", "memory", "--fan-out", "multicast", "--mode", "hovercraft++", "--gateway", "true"];
     let faults = ["--seed", "2", "--network", "vxlan", "--only", "kill,pause,loss,move,aggregator,gateway"];
-    short_run(&[&faults[..], &cluster[..], &["--datapaths", "mixed"]].concat());
+    short_run("namespaces", &[&faults[..], &cluster[..], &["--datapaths", "mixed"]].concat());
 }
 
 #[test]
 #[ignore = "second tier"]
 fn short_run_on_disk_with_unicast() {
     let cluster = ["--durability", "os", "--fan-out", "unicast", "--mode", "raft", "--datapaths", "linux"];
-    short_run(&[&["--seed", "3", "--network", "nat"], &cluster[..]].concat());
+    short_run("namespaces", &[&["--seed", "3", "--network", "nat"], &cluster[..]].concat());
 }
 
-fn short_run(arguments: &[&str]) {
+#[test]
+#[ignore = "second tier"]
+fn short_run_with_xdp_uses_the_rings_and_suffers_the_network_faults() {
+    let cluster = ["--datapaths", "xdp", "--network", "bridge", "--fan-out", "multicast", "--mode", "hovercraft++"];
+    let faults = ["--seed", "4", "--gateway", "true", "--only", "kill,loss,partition,slow,aggregator,gateway"];
+    let Some(report) = short_run("xdp", &[&cluster[..], &faults[..]].concat()) else { return };
+
+    let count = |name: &str| report[name].as_u64().expect("the report has this number");
+    assert!(count("ring_received_datagrams") > 0 && count("ring_transmitted_datagrams") > 0, "{report}");
+    assert!(count("datagrams_dropped_multicast") + count("datagrams_dropped_unicast") > 0, "{report}");
+    prerequisites::require!("tbf", prerequisites::holds(report["delays"] != "none", "this kernel cannot delay frames"));
+    assert!(count("frames_delayed") > 0, "{report}");
+}
+
+/// Returns the report of a run that has passed, or `None` if this machine does not have `prerequisite`.
+fn short_run(prerequisite: &str, arguments: &[&str]) -> Option<Value> {
     let scratch = Scratch::new();
     let directory = scratch.path("run");
     let mut chaos = start(&directory, &["--minutes", "0.2", "--round", "8", "--json"]);
     chaos.args(arguments);
-    let Some(output) = finish(chaos.spawn().expect("chaos can be started")) else { return };
+    let output = finish_or_skip(prerequisite, chaos.spawn().expect("chaos can be started"))?;
     let said = String::from_utf8_lossy(&output.stderr);
     assert_eq!(output.status.code(), Some(0), "{}\n{said}", String::from_utf8_lossy(&output.stdout));
     let report: Value = serde_json::from_slice(&output.stdout).expect("the output is one JSON object");
@@ -40,6 +55,7 @@ fn short_run(arguments: &[&str]) {
     assert_eq!(report["violations"], serde_json::json!([]));
     assert!(!fs::exists(&directory).expect("the path can be checked"), "a run that passes leaves no files");
     assert_eq!(processes(&directory), 0);
+    Some(report)
 }
 
 /// Ctrl-C ends the faults. The history until then is checked.
@@ -141,10 +157,14 @@ fn start(directory: &str, arguments: &[&str]) -> Command {
 
 /// Output of a run. Returns `None` if such runs are not possible here, and the test is skipped.
 fn finish(child: Child) -> Option<Output> {
+    finish_or_skip("namespaces", child)
+}
+
+fn finish_or_skip(prerequisite: &str, child: Child) -> Option<Output> {
     let output = child.wait_with_output().expect("the output can be read");
     let is_possible = output.status.code() != Some(SKIPPED.into());
     prerequisites::check(
-        "namespaces",
+        prerequisite,
         prerequisites::holds(is_possible, String::from_utf8_lossy(&output.stderr).trim()),
     )?;
     Some(output)

@@ -33,7 +33,7 @@ use system_tests::{program, signal};
 #[command(
     args_override_self = true,
     after_help = "Exit codes: 0 the run passed, 1 a check failed (the directory with logs and histories is kept and printed), \
-    2 invalid arguments, 77 namespaces or tools are missing."
+    2 invalid arguments, 77 namespaces, tools or the permissions for xdp are missing."
 )]
 struct Args {
     /// Seed for the schedule of faults and for every cluster option that is not given.
@@ -58,7 +58,7 @@ struct Args {
     #[arg(long)]
     network: Option<Network>,
     /// The datapaths of the processes.
-    #[arg(long)]
+    #[arg(long, alias = "datapath")]
     datapaths: Option<Datapaths>,
     /// Whether clients use a gateway: true or false.
     #[arg(long)]
@@ -124,6 +124,12 @@ fn main() -> ExitCode {
         eprintln!("{error}");
         return ExitCode::from(2);
     }
+    if let (Some(network), Some(datapaths)) = (args.network, args.datapaths)
+        && !network.supports(datapaths)
+    {
+        eprintln!("chaos: xdp needs native XDP, which a VXLAN device does not have; choose another --network");
+        return ExitCode::from(2);
+    }
     let done = if args.in_namespaces { inside(args) } else { outside(&args) };
     done.unwrap_or_else(|error| {
         eprintln!("chaos: {error}");
@@ -145,6 +151,12 @@ fn outside(args: &Args) -> io::Result<ExitCode> {
             return Ok(ExitCode::from(SKIPPED));
         }
     };
+    if args.datapaths.is_some_and(Datapaths::has_xdp)
+        && let Err(why) = namespaces::check_xdp()
+    {
+        eprintln!("chaos skipped: a trial of the xdp datapath has failed: {why}");
+        return Ok(ExitCode::from(SKIPPED));
+    }
     let stop = Arc::new(AtomicBool::new(false));
     for number in [SIGINT, SIGTERM] {
         signal_hook::flag::register(number, Arc::clone(&stop))?;
