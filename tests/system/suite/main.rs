@@ -43,3 +43,5 @@ mod tables;
 mod upgrades;
 mod watches;
 mod wire;
+#[cfg(target_os = "linux")]
+mod xdp;

@@ -220,25 +220,14 @@ impl Site {
     /// Returns the hosts inside the namespaces. Outside, runs the calling test in them and returns
     /// `None`.
     fn enter(network: Network) -> Option<Self> {
-        const INSIDE: &str = "HOVERCRAFT_TEST_IN_NAMESPACES";
-        if std::env::var_os(INSIDE).is_some() {
-            let roles = [Host::Gateway, Host::Aggregator].into_iter().filter(|_| network == Network::NoMulticast);
-            let hosts: Vec<Host> = NODES.into_iter().chain(roles).chain([Host::Clients]).collect();
-            let namespaces = Namespaces::new(&hosts, network).unwrap();
-            create_cluster(Path::new("/run/key")).unwrap();
-            return Some(Self { namespaces, processes: Vec::new(), has_begun: false });
+        if !is_in_namespaces("namespaces") {
+            return None;
         }
-        let words = prerequisites::check("namespaces", namespace_command())?;
-        let mut again = Command::new(&words[0]);
-        again.args(&words[1..]).arg(std::env::current_exe().unwrap()).env(INSIDE, "1");
-        let output = again
-            .args(["--nocapture", "--include-ignored", "--exact", thread::current().name().unwrap()])
-            .output()
-            .unwrap();
-        let stderr = String::from_utf8_lossy(&output.stderr);
-        prerequisites::show_skips_in(&stderr);
-        assert!(String::from_utf8_lossy(&output.stdout).contains("ok. 1 passed"), "{stderr}");
-        None
+        let roles = [Host::Gateway, Host::Aggregator].into_iter().filter(|_| network == Network::NoMulticast);
+        let hosts: Vec<Host> = NODES.into_iter().chain(roles).chain([Host::Clients]).collect();
+        let namespaces = Namespaces::new(&hosts, network).unwrap();
+        create_cluster(Path::new("/run/key")).unwrap();
+        Some(Self { namespaces, processes: Vec::new(), has_begun: false })
     }
 
     /// Writes the configuration, starts processes, and begins the cluster with those that run.
@@ -271,12 +260,33 @@ impl Drop for Site {
     }
 }
 
+/// Returns whether this process is in namespaces of its own. If not, it first runs the calling test in
+/// such namespaces, or reports that `prerequisite` is missing.
+pub(crate) fn is_in_namespaces(prerequisite: &str) -> bool {
+    const INSIDE: &str = "HOVERCRAFT_TEST_IN_NAMESPACES";
+    if std::env::var_os(INSIDE).is_some() {
+        return true;
+    }
+    let Some(words) = prerequisites::check(prerequisite, namespace_command()) else { return false };
+
+    let mut again = Command::new(&words[0]);
+    again.args(&words[1..]).arg(std::env::current_exe().unwrap()).env(INSIDE, "1");
+    let output = again
+        .args(["--nocapture", "--include-ignored", "--exact", thread::current().name().unwrap()])
+        .output()
+        .unwrap();
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    prerequisites::show_skips_in(&stderr);
+    assert!(String::from_utf8_lossy(&output.stdout).contains("ok. 1 passed"), "{stderr}");
+    false
+}
+
 fn configure(keys: &str) {
     let common = "key_file = '/run/key'\nclient.operation_timeout_ms = 60000";
     fs::write(CONFIG, format!("{common}\n{keys}")).unwrap();
 }
 
-fn nodes(keys: impl Fn(u16) -> String) -> String {
+pub(crate) fn nodes(keys: impl Fn(u16) -> String) -> String {
     (1..=3).map(|id| format!("\n[[nodes]]\nid = {id}\n{}", keys(id))).collect()
 }
 
