@@ -21,7 +21,8 @@ jobs:
     if: github.event_name == 'push' || github.event_name == 'pull_request'
     runs-on: ubuntu-24.04
     timeout-minutes: 60
-    # The scripts know Debian's packages. Tests need the rights to create namespaces and to mount.
+    # The scripts know Debian's packages. Tests need the rights to create namespaces and to mount,
+    # and those of `.ci/full xdp` also the right to load XDP programs.
     container: &debian
       image: rust:1.95-bookworm
       options: --privileged --init
