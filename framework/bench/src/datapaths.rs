@@ -39,7 +39,6 @@ impl Datapaths {
 
     /// Returns `options` for the load generator.
     pub(crate) fn for_load(&self, options: ClientOptions) -> ClientOptions {
-        // MERGE: these options must select the datapath as `[client] datapath` does, with the interface `eth0`.
         ClientOptions { datapath: self.clients.clone(), ..options }
     }
 

@@ -48,7 +48,6 @@ fn a_datapath_that_cannot_be_measured_is_refused_with_a_remedy() {
         ("bench scale --datapath linux,dpdk", "Choose linux or portable"),
         ("bench scale --datapath linux:dpdk", "no datapath `dpdk`"),
         ("bench scale --datapath linux:", "such as xdp:linux"),
-        // MERGE: this line and the second-tier tests below need the `xdp` feature in `hovercraft-under-test`.
         ("bench scale --datapath linux,xdp --link 100mbit", "Leave out --link"),
         ("bench scale --datapath linux,linux --cpu none", "Add a limit"),
         ("bench failover --datapath dpdk", "Choose linux or portable"),

@@ -156,9 +156,10 @@ fn a_client_bypasses_the_kernel_only_if_it_asks_for_that() {
 
     let increment = |prefix, config| run_on(Host::Clients, prefix, &["kv", "--config", config, "incr", "commands"]);
     assert_eq!(increment(&WITHOUT_CAPABILITIES, XDP).good(), "1");
-    let refused = increment(&WITHOUT_CAPABILITIES, CLIENT);
+    assert_eq!(increment(&WITHOUT_CAPABILITIES, CLIENT).good(), "2");
+    let refused =
+        run_on(Host::Clients, &WITHOUT_CAPABILITIES, &["bench", "run", "--workload", "kv", "--config", CLIENT]);
     assert!(refused.code != Some(0) && refused.stderr.contains("CAP_NET_RAW"), "{refused:?}");
-    assert_eq!(increment(&[], CLIENT).good(), "2");
 
     r2p2_xdp::provider().register();
     let load = load(CLIENT);

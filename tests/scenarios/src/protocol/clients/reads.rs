@@ -208,7 +208,7 @@ fn a_deadline_costs_one_entry_when_it_passes_and_none_before_or_after() {
 
     for _ in 0..10 {
         s.run_for(330 * MS);
-        now = now + 330 * MS;
+        now += 330 * MS;
         assert_eq!(read_alarm(&mut s, "deadline") == 1, now >= DEADLINE, "at {now:?}");
     }
     assert_eq!(s.counters(leader).direct_reads_postponed, postponed + 1);
