@@ -45,7 +45,7 @@ fn an_interface_has_one_user_and_is_free_when_that_has_gone() {
     assert!(host.run(|| error("eth0")).contains("another process"));
 
     drop(other_process);
-    assert!(!host.ip("link show eth0").contains("xdp"));
+    until("the program is detached", || !host.ip("link show eth0").contains("xdp"));
     host.run(xdp);
 }
 

@@ -51,8 +51,15 @@ fn at(host: u8) -> Address {
     Address::v4(address(host), PORT)
 }
 
+/// Waits for the port, because a child process of another test has copies of all descriptors until its `exec`.
 fn bind(address: impl Into<SocketAddr>) -> UdpSocket {
-    UdpSocket::bind(address.into()).unwrap()
+    let address = address.into();
+    let mut socket = None;
+    until("the port is free", || {
+        socket = UdpSocket::bind(address).ok();
+        socket.is_some()
+    });
+    socket.unwrap()
 }
 
 fn join() -> UdpSocket {

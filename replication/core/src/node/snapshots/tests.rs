@@ -95,7 +95,8 @@ fn a_start_from_a_checkpoint_removes_the_snapshot_of_the_same_index() {
     assert_eq!(store_work(&mut parts, START), [SnapshotStoreWork::RemoveBefore(CHECKPOINT.index + 1)]);
 
     // At the end of a repair, a peer may be fetching a view of the checkpoint.
-    parts.snapshots.keep(START, SnapshotInfo { index: CHECKPOINT.index, ..INFO });
+    parts.snapshots.keep(START, INFO);
+    parts.snapshots.pin(START, INFO.id, Pin::Peer, 1);
     parts.snapshots.remove_leftovers(CHECKPOINT, &mut parts.out);
     assert_eq!(store_work(&mut parts, START), [SnapshotStoreWork::RemoveBefore(CHECKPOINT.index)]);
 }
