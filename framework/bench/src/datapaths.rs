@@ -47,7 +47,7 @@ impl Datapaths {
         *self == Self::default()
     }
 
-    /// What follows the name of a cluster, which already includes the datapath of its servers.
+    /// The suffix for the name of a cluster, which already includes the datapath of its servers.
     pub(crate) fn name_suffix(&self) -> String {
         if self.clients == self.servers { String::new() } else { format!(", clients on {}", self.clients) }
     }

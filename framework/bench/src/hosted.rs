@@ -53,7 +53,9 @@ fn config(group: GroupArgs, placement: &PlacementArgs, files: &ClusterFiles) -> 
     group.apply(&mut config, files);
     for entry in &mut config.nodes {
         let at = |local: Address| Address::v4(network::address(entry.id), local.port());
-        (entry.requests, entry.peers, entry.group_requests) = (at(entry.requests), at(entry.peers), None);
+        entry.requests = at(entry.requests);
+        entry.peers = at(entry.peers);
+        entry.group_requests = None;
     }
     config.aggregator.address = Address::v4(network::AGGREGATOR, config.aggregator.address.port());
     config.interface = network::INTERFACE.to_owned();

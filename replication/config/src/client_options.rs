@@ -145,7 +145,7 @@ impl ClientOptions {
                 reason: "it does not verify UDP checksums, so the client needs a key; remove `insecure`".into(),
             });
         }
-        datapath::attach(provider, || self.network_interface.clone())
+        datapath::attach(provider, || self.network_interface.clone(), &[])
     }
 
     /// Replaces a datapath that bypasses the kernel by `auto`, for a client that may run beside a node.

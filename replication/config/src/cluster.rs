@@ -14,7 +14,7 @@ use hovercraft_core::requests::repliers::ReplierChoice;
 use hovercraft_core::service::Timeline;
 use hovercraft_core::session::SessionLimits;
 use hovercraft_multicast::aggregator;
-use hovercraft_multicast::fan_out::{Group, Interface, Route, TTL_DEFAULT};
+use hovercraft_multicast::fan_out::{Group, Interface, InterfaceError, Route, TTL_DEFAULT};
 use hovercraft_multicast::gateway::GatewayConfig;
 use hovercraft_multicast::router::RouterConfig;
 use r2p2::Address;
@@ -867,13 +867,16 @@ impl ClusterConfig {
     /// If the binary does not have this datapath, a privilege is missing, or the interface is unsuitable
     /// or in use.
     pub fn attach_datapath(&self, node: NodeId) -> Result<Provider, SetupError> {
-        self.attach_datapath_at(self.entry(node).map(|entry| entry.peers))
+        let entry = self.entry(node);
+        let own = entry.as_ref().map(|entry| entry.peers);
+        let advertised: Vec<_> = entry.iter().flat_map(|entry| [entry.peers, entry.requests]).collect();
+        datapath::attach(Provider::named(&self.datapath)?, || self.interface_at(own), &advertised)
     }
 
     /// Like [`attach_datapath`](Self::attach_datapath), for the process that advertises the address `own`.
     #[doc(hidden)]
     pub fn attach_datapath_at(&self, own: Option<Address>) -> Result<Provider, SetupError> {
-        datapath::attach(Provider::named(&self.datapath)?, || self.interface_at(own))
+        datapath::attach(Provider::named(&self.datapath)?, || self.interface_at(own), &[])
     }
 
     /// With `auto` the process's own address decides, because only datagrams for the addresses of the
@@ -881,7 +884,7 @@ impl ClusterConfig {
     fn interface_at(&self, own: Option<Address>) -> Interface {
         if self.interface == "auto"
             && let Some(own) = own.map(|own| Interface::Address(own.ip()))
-            && own.resolve().is_ok_and(|interface| !interface.loopback)
+            && own.resolve().map_or_else(|error| matches!(error, InterfaceError::Down { .. }), |found| !found.loopback)
         {
             return own;
         }

@@ -4,7 +4,10 @@
 //! `datapath` applies only to nodes and network roles. A client needs `client.datapath` for it, and our
 //! own commands and internal clients never bypass the kernel.
 
-use hovercraft_multicast::fan_out::{Interface, LocalInterface};
+use std::net::IpAddr;
+
+use hovercraft_multicast::fan_out::{Interface, InterfaceError, LocalInterface};
+use r2p2::Address;
 use r2p2_udp::{Provider, SetupError};
 
 /// Returns `name`, or `auto` if that datapath bypasses the kernel.
@@ -12,20 +15,58 @@ pub(crate) fn without_bypass(name: &str) -> &str {
     if Provider::is_bypassing(name) { Provider::AUTO } else { name }
 }
 
-/// Attaches `provider` to the interface if it bypasses the kernel.
-pub(crate) fn attach(provider: Provider, interface: impl FnOnce() -> Interface) -> Result<Provider, SetupError> {
+/// Attaches `provider` to the interface if it bypasses the kernel. `advertised` has the addresses at which
+/// the process expects datagrams, as far as they are known.
+pub(crate) fn attach(
+    provider: Provider,
+    interface: impl FnOnce() -> Interface,
+    advertised: &[Address],
+) -> Result<Provider, SetupError> {
     if !provider.bypasses_kernel() {
         return Ok(provider);
     }
 
     let interface = interface();
-    let LocalInterface { name, .. } = interface.resolve().map_err(|error| SetupError::Attach {
+    let device = choose_device(&interface, advertised).map_err(|reason| SetupError::Attach {
         datapath: provider.name(),
         interface: interface.to_string(),
-        reason: error.into(),
+        reason: reason.into(),
     })?;
-    // An address may have a label such as `eth0:1`, which the system lists like an interface.
-    provider.attach(name.split_once(':').map_or(&name, |(device, _)| device))
+    provider.attach(&device)
+}
+
+#[derive(Debug, thiserror::Error)]
+enum DeviceError {
+    #[error(transparent)]
+    Interface(#[from] InterfaceError),
+    #[error("this host has no route to {0}; check `ip address` and `ip route`")]
+    NoRoute(IpAddr),
+    #[error("the node's address is on {0}, so no datagram would bypass the kernel; set `interface` to that or to auto")]
+    Elsewhere(String),
+}
+
+fn choose_device(interface: &Interface, advertised: &[Address]) -> Result<String, DeviceError> {
+    let found = interface.resolve()?;
+    if let Interface::Toward(host) = interface
+        && found.loopback
+        && !host.ip().is_loopback()
+    {
+        return Err(DeviceError::NoRoute(host.ip()));
+    }
+
+    // Behind NAT no interface has the advertised addresses.
+    let device = device_of(&found);
+    let owner = |address: &Address| Interface::Address(address.ip()).resolve().ok().filter(|owner| !owner.loopback);
+    let owners: Vec<_> = advertised.iter().filter_map(owner).map(|owner| device_of(&owner)).collect();
+    match owners.first() {
+        Some(owner) if !owners.contains(&device) => Err(DeviceError::Elsewhere(owner.clone())),
+        _ => Ok(device),
+    }
+}
+
+/// An address may have a label such as `eth0:1`, which the system lists like an interface.
+fn device_of(interface: &LocalInterface) -> String {
+    interface.name.split_once(':').map_or(interface.name.as_str(), |(device, _)| device).to_owned()
 }
 
 #[cfg(test)]
@@ -34,7 +75,6 @@ mod tests {
 
     use hovercraft_core::id::NodeId;
     use hovercraft_multicast::fan_out::interfaces;
-    use r2p2::Address;
 
     use super::*;
     use crate::{ClientOptions, ClusterConfig};
@@ -136,6 +176,8 @@ mod tests {
         assert_eq!(probed(config.client_options().attach_datapath()), card.name);
 
         config.interface = "loopback".to_owned();
-        assert_eq!(probed(config.attach_datapath(NodeId(1))), loopback);
+        assert_eq!(probed(config.attach_datapath(NodeId(2))), loopback);
+        let error = config.attach_datapath(NodeId(1)).unwrap_err().to_string();
+        assert!(error.contains(&format!("address is on {}", card.name)), "{error}");
     }
 }

@@ -40,12 +40,12 @@ impl Rings {
         self.transmitted.insert(pid, Share::of(status, "transmitted_datagrams"));
     }
 
-    /// What all processes have received.
+    /// The datagrams that all processes have received.
     pub fn received(&self) -> Share {
         self.received.values().copied().fold(Share::default(), Share::add)
     }
 
-    /// What all processes have transmitted.
+    /// The datagrams that all processes have transmitted.
     pub fn transmitted(&self) -> Share {
         self.transmitted.values().copied().fold(Share::default(), Share::add)
     }

@@ -27,3 +27,12 @@ pub fn drop_in_helper_thread() {
     // If this fails, so does the call of the main thread, which reports it.
     _ = drop_capabilities();
 }
+
+/// Returns whether this thread has `CAP_BPF` without being root, which suggests that it was granted its
+/// capabilities for kernel bypass.
+pub fn were_granted_for_bypass() -> bool {
+    #[cfg(target_os = "linux")]
+    return crate::linux::capabilities::has_bpf_without_root();
+    #[cfg(not(target_os = "linux"))]
+    false
+}

@@ -30,6 +30,8 @@ const PENDING_ROUTES_MAX: usize = 1024;
 const QUERY_INTERVAL: Duration = Duration::from_micros(500);
 /// How often the thread looks for changes of the network.
 const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
+/// How often the thread counts the receive queues. The kernel does not announce new ones.
+const QUEUE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// How long a busy queue or interface is retried. The kernel frees those of a killed process late.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(3);
 const BUSY_RETRY_INTERVAL: Duration = Duration::from_millis(2);
@@ -134,6 +136,7 @@ impl Device {
         let link = retry(clock, libc::EBUSY, || bpf::attach_xdp_program(program.as_fd(), monitor.index())).map_err(
             |error| match error.raw_os_error() {
                 Some(libc::EBUSY | libc::EEXIST) => AttachError::Busy,
+                Some(libc::EOPNOTSUPP) => AttachError::NoNativeXdp,
                 Some(libc::EPERM | libc::EACCES) => AttachError::system("attach an XDP program")(error),
                 _ => AttachError::Driver(error),
             },
@@ -158,6 +161,7 @@ impl Device {
             pending_routes: OnceLock::new(),
         };
         device.reserve_slots().map_err(AttachError::system("open an AF_XDP socket"))?;
+        tracing::info!(interface = name, queues = queue_count, "attached the XDP program");
         Ok(device)
     }
 
@@ -322,6 +326,7 @@ impl Device {
     #[expect(clippy::disallowed_methods, reason = "the pause limits the rate of queries")]
     fn run(&self, pending_routes: &mpsc::Receiver<Route>) -> ! {
         let mut refresh_at = self.clock.now() + REFRESH_INTERVAL;
+        let mut queue_check_at = refresh_at + QUEUE_CHECK_INTERVAL;
         loop {
             if let Ok(route) = pending_routes.recv_timeout(refresh_at.since(self.clock.now())) {
                 self.resolve(route);
@@ -334,12 +339,32 @@ impl Device {
             }
             refresh_at = now + REFRESH_INTERVAL;
             self.refresh(&mut lock(&self.control));
+            if now >= queue_check_at {
+                queue_check_at =
+                    if self.report_new_queues() { Instant::FAR_FUTURE } else { now + QUEUE_CHECK_INTERVAL };
+            }
 
             let mut output = self.output();
             output.next_hops.expire(now);
             // A stalled driver may have left frames, and no other datagram may come to push them out.
             _ = output.transmitter.flush();
         }
+    }
+
+    /// Warns if the interface has gained receive queues that could have rings. Returns whether it has.
+    fn report_new_queues(&self) -> bool {
+        let queues = sys::receive_queues(&self.name).unwrap_or(0).min(QUEUES_MAX);
+        let has_new_queues = queues as usize > self.queues.len();
+        if has_new_queues {
+            tracing::warn!(
+                interface = self.name,
+                queues,
+                with_rings = self.queues.len(),
+                "the interface has new receive queues, whose datagrams use the sockets. Restart the process to give \
+                 them rings"
+            );
+        }
+        has_new_queues
     }
 
     fn resolve(&self, route: Route) {

@@ -19,7 +19,7 @@ pub(crate) enum AttachError {
     NotEthernet,
     #[error(
         "its rings need {mebibytes} MiB of locked memory, which exceeds the limit for this user. Raise it with \
-         `LimitMEMLOCK=` in the systemd unit or with `ulimit -l`, or use fewer receive queues (`ethtool -L`)"
+         `LimitMEMLOCK=` in the systemd unit or with `ulimit -l`, or grant CAP_IPC_LOCK"
     )]
     LockedMemory { mebibytes: usize },
     #[error(
@@ -27,6 +27,11 @@ pub(crate) enum AttachError {
          process, or set datapath = \"auto\" for this one"
     )]
     Busy,
+    #[error(
+        "its driver has no native XDP. Bridges, macvlan, VLAN and tunnel devices never have it, so the address must be \
+         on the network card itself. Otherwise set datapath = \"auto\""
+    )]
+    NoNativeXdp,
     #[error(
         "its driver refuses native XDP: {0}. Some drivers accept it only with an MTU of 1500, or with fewer queues \
          (`ethtool -L`). Otherwise choose another interface, or set datapath = \"auto\""

@@ -2,14 +2,14 @@
 
 use std::fs::{self, Permissions};
 use std::os::unix::fs::{PermissionsExt, chown};
-use std::path::Path;
+use std::path::PathBuf;
 
 use ::chaos::setup::{Host, Network};
 use hovercraft_commands::processes::Role;
 use serde_json::Value;
 use system_tests::{items, program};
 
-use super::site::{KEY, Site, WITHOUT_CAPABILITIES, XDP, command_on, run_on};
+use super::site::{KEY, SOCKETS, Site, WITHOUT_CAPABILITIES, XDP, command_on, run_on};
 
 const NOBODY: u32 = 65_534;
 /// The bits of `CAP_NET_ADMIN`, `CAP_NET_RAW` and `CAP_BPF`.
@@ -21,19 +21,21 @@ fn no_thread_keeps_the_capabilities() {
     let keys = "threads = 'two'\nmode = 'hovercraft++'\naggregator.address = '10.77.0.101:7400'\n\
                 gateway.address = '10.77.0.102:7400'";
     let Some(mut site) = Site::enter(Network::Bridge, keys) else { return };
-    site.start_nodes([1, 2]);
-    start_unprivileged(&mut site, 3);
+    site.start_nodes([1]);
+    start_unprivileged(&mut site, 2, SOCKETS);
+    start_unprivileged(&mut site, 3, XDP);
     site.start(Role::Aggregator, Host::Aggregator, XDP);
     site.start(Role::Gateway, Host::Gateway, XDP);
     let load = site.init_with_load();
     site.wait_for_rings(Role::Node(3));
 
-    for role in [Role::Node(1), Role::Node(3), Role::Aggregator, Role::Gateway] {
+    for role in [Role::Node(1), Role::Node(2), Role::Node(3), Role::Aggregator, Role::Gateway] {
         let threads = fs::read_dir(format!("/proc/{}/task", site.process(role).pid())).unwrap();
         // A thread may exit meanwhile.
         let threads: Vec<_> =
             threads.filter_map(|thread| fs::read_to_string(thread.ok()?.path().join("status")).ok()).collect();
-        assert!(threads.iter().any(|status| status.contains("xdp-monitor")), "{role} has not opened the datapath");
+        let uses_xdp = threads.iter().any(|status| status.contains("xdp-monitor"));
+        assert_eq!(uses_xdp, role != Role::Node(2), "{role}");
 
         for status in &threads {
             for set in ["CapInh:", "CapPrm:", "CapEff:", "CapAmb:"] {
@@ -47,14 +49,14 @@ fn no_thread_keeps_the_capabilities() {
 }
 
 /// Starts a node as systemd would: as an ordinary user with ambient capabilities.
-fn start_unprivileged(site: &mut Site, id: u16) {
+fn start_unprivileged(site: &mut Site, id: u16, template: &str) {
     // That user may be unable to reach the build directory, and trusts only a key file of its own.
-    let binary = Path::new("/run/hovercraft");
-    let key = "/run/nobody.key";
-    let config = "/run/nobody.toml";
+    let binary = &PathBuf::from(format!("/run/hovercraft-{id}"));
+    let key = &format!("/run/nobody-{id}.key");
+    let config = &format!("/run/nobody-{id}.toml");
     fs::copy(program(), binary).unwrap();
     fs::copy(KEY, key).unwrap();
-    fs::write(config, fs::read_to_string(XDP).unwrap().replace(KEY, key)).unwrap();
+    fs::write(config, fs::read_to_string(template).unwrap().replace(KEY, key)).unwrap();
     fs::set_permissions(binary, Permissions::from_mode(0o755)).unwrap();
     for path in [key, config] {
         chown(path, Some(NOBODY), None).unwrap();

@@ -65,6 +65,11 @@ pub(crate) fn drop_for_bypass() -> io::Result<()> {
     write(&after)
 }
 
+pub(crate) fn has_bpf_without_root() -> bool {
+    let has_bpf = read().is_ok_and(|words| words[CAP_BPF as usize / 32].permitted & (1 << (CAP_BPF % 32)) != 0);
+    has_bpf && crate::process::own_uid() != 0
+}
+
 fn read() -> io::Result<[Word; 2]> {
     let mut header = Header { version: VERSION, thread: 0 };
     let mut words = [Word::default(); 2];

@@ -27,7 +27,7 @@ fn each_error_names_its_remedy() {
 
     assert!(host.run(|| error("eth7")).contains("eth7: it does not exist"));
     assert!(host.run(|| error("lo")).contains("not an Ethernet interface"));
-    assert!(host.run(|| error("bridge0")).contains("refuses native XDP"));
+    assert!(host.run(|| error("bridge0")).contains("has no native XDP"));
     let unprivileged = host.run(|| {
         drop_capabilities(CapabilitySet::NET_RAW | CapabilitySet::BPF | CapabilitySet::SYS_ADMIN);
         error("eth0")
