@@ -1,7 +1,8 @@
 //! Failure schedules as tests. Each was found by looking for a way to lose, duplicate or stall an
 //! operation.
 //!
-//! The list names the test for each schedule in brackets of protocol.md, and for further failures.
+//! The list names the tests for each failure, by section of protocol.md. In a test's doc comment,
+//! the schedule in brackets is what would happen without the rule that the test guards.
 //! A name starts with the test's file, so it works as a filter for `cargo test -p scenarios`. The
 //! scenarios in `random` draw their parameters from seeds.
 //!

@@ -153,6 +153,8 @@ fn one_operation_times_out_and_the_others_are_answered() {
     assert_eq!(s.get(1), 1110);
 }
 
+/// §3.8 [the client retransmits a write that its caller has cancelled, and it is executed after a
+/// later one]
 #[test]
 fn a_cancelled_operation_is_not_repeated_and_a_late_bundle_cannot_execute_it() {
     let mut s = bundling(|_| {});

@@ -62,6 +62,8 @@ fn idle_sessions_survive_a_gateway_without_credits() {
     assert_eq!(s.applier(1).map(|applier| applier.sessions().len()), Some(2));
 }
 
+/// §5.11 [the reply to a direct read arrives after the retransmission, and the client relies on an
+/// expired lease]
 #[test]
 fn a_late_reply_to_a_direct_read_does_not_extend_a_lease() {
     let mut s = cluster();

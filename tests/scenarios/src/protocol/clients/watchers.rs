@@ -156,6 +156,7 @@ fn a_watcher_without_loss_sends_no_sack_and_gets_no_probe() {
     assert_eq!((sacks, watch.count(|applier| applier.messages_retransmitted + applier.message_probes_sent)), (0, 0));
 }
 
+/// §5.10 [at 3000 events a second and 1% loss, gaps open faster than a timeout closes them]
 #[test]
 fn lost_messages_are_repaired_as_fast_as_they_flow() {
     for (seed, per_milli, loss) in sample([(2, 3, 0.01), (3, 3, 0.05), (4, 30, 0.01), (5, 30, 0.05)], 1) {
@@ -236,6 +237,7 @@ fn long_messages_are_completed_by_packets_of_several_copies() {
     assert!(retransmitted < 3 * 30, "{retransmitted} messages are retransmitted");
 }
 
+/// §5.10 [a backlog overflows the queue of a narrow link, again and again]
 #[test]
 fn a_backlog_fills_a_narrow_link_and_does_not_overflow_it() {
     for len in [1000, LONG] {
@@ -256,6 +258,7 @@ fn a_backlog_fills_a_narrow_link_and_does_not_overflow_it() {
     }
 }
 
+/// §5.10 [a dead client receives its oldest megabytes every 2 s]
 #[test]
 fn a_silent_watcher_gets_small_probes_and_not_its_backlog() {
     let mut watch = Watch::new(11, |_| ());

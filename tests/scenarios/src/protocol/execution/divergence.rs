@@ -125,6 +125,7 @@ fn a_diverged_replica_serves_no_snapshot() {
     until_repaired(&mut s, worse);
 }
 
+/// §7.13 Without the rule: all replicas differ, each considers itself the wrong one, and none answers.
 #[test]
 fn without_a_majority_replicas_only_report() {
     let mut s = Scenario::cluster(3).of(Hooked::<Buggy>::default);

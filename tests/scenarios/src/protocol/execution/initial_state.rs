@@ -75,6 +75,8 @@ fn the_initial_state_does_not_matter_after_a_snapshot() {
     assert_eq!(done(&s, follower), 3);
 }
 
+/// §7.13 Without the rule: a newer build replays the log, and mistakes its new field for a
+/// difference.
 #[test]
 fn an_upgrade_that_replays_the_whole_log_raises_no_alarm() {
     for program in [NEW_FIELD, MIGRATION] {

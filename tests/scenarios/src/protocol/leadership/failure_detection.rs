@@ -290,6 +290,8 @@ fn an_idle_session_survives_a_flood_of_the_leader() {
 }
 
 /// §7.3, §7.15: long requests of clients without congestion control fill all links at once.
+///
+/// §7.15 Without the rule: a full link drops heartbeats, and copies of all Appends fill it further.
 #[test]
 fn full_links_cause_no_election_and_few_copies() {
     let mut setup = Setup { len: 32_000, ..Setup::new(1, 16, Duration::ZERO) };

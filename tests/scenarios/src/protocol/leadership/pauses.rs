@@ -46,6 +46,8 @@ fn a_resumed_follower_sends_no_forward_ids_for_old_requests() {
 
 /// §7.7: the followers do not run for longer than an election timeout, but for less time than they
 /// would tolerate from a leader. The leader must stay in office.
+///
+/// §7.7 Without the rule: every brief pause of all followers causes an election.
 #[test]
 fn a_leader_stays_in_office_while_its_followers_do_not_run() {
     let mut s = Scenario::cluster(3).registers();

@@ -63,6 +63,7 @@ fn a_distant_follower_loses_the_tie() {
     assert!(node != far && hops == 3, "n{node} answers in {hops} hops");
 }
 
+/// §5.3 [a paused replier gets eight writes of a sequential client, and each costs a timeout]
 #[test]
 fn a_replier_that_dies_or_pauses_costs_one_timeout_at_most() {
     for dies in [false, true] {

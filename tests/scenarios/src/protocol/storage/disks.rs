@@ -129,6 +129,8 @@ fn a_damaged_journal_is_found_and_replaced() {
     converge(&mut world);
 }
 
+/// §7.5 Without the rule: the leader's disk is also full, and a follower waits forever although
+/// other nodes have snapshots.
 #[test]
 fn a_follower_gets_a_snapshot_if_the_leader_can_neither_read_nor_replace_its_journal() {
     let (mut world, leader) = durable();
