@@ -38,8 +38,11 @@ pub fn members(ports: &[u16]) -> Vec<Node> {
 
 /// Runs a node. Each line on stdin is a [`load::Load`] in JSON, which the node runs with its embedded
 /// client. It replies with a [`load::Measurement`] on stdout.
-#[tokio::main]
-pub async fn run(args: &Args) -> Result<()> {
+pub fn run(args: &Args) -> Result<()> {
+    crate::runtime::builder().build()?.block_on(serve(args))
+}
+
+async fn serve(args: &Args) -> Result<()> {
     let client = hiqlite::start_node_with_cache::<Cache>(config(args)).await?;
     let connections = [Connection::new(client, args.durability)];
 
