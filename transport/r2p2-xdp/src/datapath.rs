@@ -289,9 +289,9 @@ impl Input {
 
         let rings = self.rings.all_mut();
         self.first_ring = (self.first_ring + 1) % rings.len();
-        let (later, earlier) = rings.split_at_mut(self.first_ring);
+        let (wrapped, from_first) = rings.split_at_mut(self.first_ring);
         let mut taken = 0;
-        for ring in earlier.iter_mut().chain(later) {
+        for ring in from_first.iter_mut().chain(wrapped) {
             taken += ring.receive(budget - taken, &mut handle);
         }
 

@@ -58,9 +58,6 @@ use r2p2_udp::{Provider, SetupError};
 use self::datapath::Xdp;
 use self::device::Device;
 
-/// The name of this datapath in a configuration.
-pub const NAME: &str = "xdp";
-
 /// Returns the provider of the `xdp` datapath.
 ///
 /// [Register](Provider::register) it so that configurations can select it. The first
@@ -68,12 +65,12 @@ pub const NAME: &str = "xdp";
 /// program and the rings until it exits, so it may drop its capabilities, and still open and close
 /// datapaths for four sockets at a time. Further sockets receive through the kernel in that case.
 pub fn provider() -> Provider {
-    Provider::bypassing(NAME, |interface| {
+    Provider::bypassing(Provider::XDP, |interface| {
         let device = Device::shared(interface).map_err(|error| SetupError::Attach {
-            datapath: NAME,
+            datapath: Provider::XDP,
             interface: interface.to_owned(),
             reason: error.into(),
         })?;
-        Ok(Provider::new(NAME, move |setup| Xdp::open(&device, setup)))
+        Ok(Provider::new(Provider::XDP, move |setup| Xdp::open(&device, setup)))
     })
 }
