@@ -131,7 +131,8 @@ impl Service for Ledger {
         if matches!(request, Request::Statement { .. } | Request::Changes(_)) { Class::Read } else { Class::Write }
     }
 
-    /// A payment that has started can complete. That adds little, because no new holds are accepted.
+    /// A payment that has started can complete. That adds little, because no new holds are
+    /// accepted.
     fn allow_over_quota(request: &Request) -> bool {
         matches!(request, Request::Capture { .. })
     }

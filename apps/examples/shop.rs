@@ -38,7 +38,8 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::{sleep, timeout};
 
-/// The replicated state. An order keeps the id of its hold, which is also the id of the hold's timer.
+/// The replicated state. An order keeps the id of its hold, which is also the id of the hold's
+/// timer.
 #[derive(Default, Serialize, Deserialize)]
 struct Shop {
     stock: Table<String, u32>,
@@ -314,7 +315,8 @@ async fn serve(args: Serve) -> anyhow::Result<()> {
     let operator = AsyncClient::connect(&settings.hovercraft.client_options())?;
     tokio::spawn(deliver_while_leader(node.clone(), operator, settings.webhook));
 
-    // Customers share a client with its own key, so no mistake in a handler can make them operators.
+    // Customers share a client with its own key, so no mistake in a handler can make them
+    // operators.
     let options = settings.hovercraft.client_options().with_key_file(settings.web_key);
     let client = AsyncClient::connect(&ClientOptions { acts_for: ActsFor::Anyone, ..options })?;
     let router = Router::new()

@@ -3,7 +3,7 @@
 use std::fmt;
 
 /// The version of the data layouts of messages between nodes, log entries, snapshots and files
-/// (protocol.md §7.11).
+/// (docs/internals/protocol/upgrades.md#rolling-upgrade).
 ///
 /// A cluster has one active format. A program that knows a later format keeps writing the active
 /// one until all members run that program. docs/reference/compatibility.md says how a release adds

@@ -33,7 +33,7 @@ impl fmt::Display for NodeId {
 
 /// Generation number of a node's storage. A restarted node with `durability = "memory"` has lost
 /// its vote and its acknowledgements. So it must rejoin under a new identity: the same node id with
-/// the next incarnation (protocol.md §7.5).
+/// the next incarnation (docs/internals/protocol/restart.md).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Incarnation(pub u32);
 
@@ -83,8 +83,9 @@ impl fmt::Debug for MemberId {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
 pub struct GroupId(pub u32);
 
-/// Identity of a cluster: one replicated log and its members (protocol.md §3.4). Everything that
-/// belongs to the log carries this id, so that clusters on the same addresses never mix.
+/// Identity of a cluster: one replicated log and its members
+/// (docs/internals/protocol/clusters.md#cluster-id). Everything that belongs to the log carries
+/// this id, so that clusters on the same addresses never mix.
 ///
 /// The upper 32 bits are the cluster's *origin*, which all nodes restored from the same backup
 /// share. Such a node knows them before there is a leader. The first leader draws the lower 32

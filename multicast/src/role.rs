@@ -21,8 +21,9 @@ use r2p2::{Address, Instant};
 /// sockets, such as that of a multicast group. The core does not learn which socket received a
 /// packet.
 ///
-/// The shell itself answers status requests of operators (extension *admin*, protocol.md §3.3) with
-/// a [`RoleStatus`](crate::RoleStatus). They do not reach the core.
+/// The shell itself answers status requests of operators (extension *admin*,
+/// docs/internals/protocol/sessions.md) with a [`RoleStatus`](crate::RoleStatus). They do not reach
+/// the core.
 pub trait Role: Send + 'static {
     /// Name of the role in logs, in its status, and as the name of its thread. A single word.
     const NAME: &'static str;

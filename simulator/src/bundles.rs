@@ -1,5 +1,5 @@
 //! Splits bundles (requests or replies that carry several operations), so that the checkers judge
-//! each operation as if it had been sent alone (protocol.md §3.8).
+//! each operation as if it had been sent alone (docs/internals/protocol/bundles.md).
 
 use bytes::Bytes;
 use r2p2::message::{MessageHead, write_packets};

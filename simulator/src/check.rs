@@ -42,8 +42,8 @@
 //!   snapshot;
 //! - a client receives another reply than the log gives, or one that is out of date;
 //! - the service panics, or an [invariant](Check::invariant) does not hold;
-//! - a key of a table sorts otherwise than its `Ord`, or a failed transaction has changed a field that is
-//!   not undone;
+//! - a key of a table sorts otherwise than its `Ord`, or a failed transaction has changed a field
+//!   that is not undone;
 //! - a [model](Check::model), if there is one, does not explain the history of the clients;
 //! - the cluster itself breaks one of its [rules](crate::checkers), or does not recover after the
 //!   faults.
@@ -300,9 +300,9 @@ impl<S: Subject<Kind>, Kind> Check<S, Kind> {
 
 #[cfg(feature = "shell")]
 impl<S: Subject<Kind>, Kind> Check<S, Kind> {
-    /// Executes `count` simulated runs on all processors, and prints the request variants and callbacks
-    /// that never ran. A variant, or a timer that was set but never fired, is reported even if the test
-    /// harness captures the output.
+    /// Executes `count` simulated runs on all processors, and prints the request variants and
+    /// callbacks that never ran. A variant, or a timer that was set but never fired, is reported
+    /// even if the test harness captures the output.
     ///
     /// # Panics
     /// If a run fails. The message contains the reason, the executed log, the command that repeats

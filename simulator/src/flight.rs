@@ -10,10 +10,10 @@ use r2p2::server::Via;
 use r2p2::wire::{Extensions, Header, MessageType, Packet, Policy};
 
 /// Names of all kinds of datagrams, as in [`Flight::what`]: messages between clients and nodes
-/// first, then internal messages with their codes (protocol.md §4). A datagram that arrives with a
-/// flipped bit counts as garbage, whatever it looks like. The kind `protector` stands for the
-/// encryption layer's challenges and proofs, and the packets that it retransmits after a proof
-/// (§3.5).
+/// first, then internal messages with their codes (docs/internals/protocol/messages.md). A datagram
+/// that arrives with a flipped bit counts as garbage, whatever it looks like. The kind `protector`
+/// stands for the encryption layer's challenges and proofs, and the packets that it retransmits
+/// after a proof (docs/internals/protocol/keys.md).
 pub const KINDS: [(&str, &[u8]); 39] = [
     ("request", &[]),
     ("response", &[]),

@@ -1,7 +1,7 @@
 //! Deterministic simulation of whole clusters, with checkers for their behaviour.
 //!
-//! [`World`] runs the real cores in virtual time, driven by one seed. The crate [`history`]
-//! decides whether a correct system could have produced what the clients saw.
+//! [`World`] runs the real cores in virtual time, driven by one seed. The crate [`history`] decides
+//! whether a correct system could have produced what the clients saw.
 //! Nothing here reads a clock or uses randomness that does not come from the seed.
 
 #![forbid(unsafe_code)]

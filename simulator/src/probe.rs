@@ -7,8 +7,8 @@ use hovercraft_core::service::Machine;
 use hovercraft_core::{ClientId, Context, QueryContext, Reply, SessionEnd};
 use r2p2::Instant;
 
-/// Looks into the service of an applier. Only the [program](crate::world::Program) knows the type of
-/// its service, so it supplies these functions.
+/// Looks into the service of an applier. Only the [program](crate::world::Program) knows the type
+/// of its service, so it supplies these functions.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Probe {
     /// Takes the calls that the service has executed since the last time. Returns `None` if the

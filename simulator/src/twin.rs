@@ -88,8 +88,7 @@ impl Twin {
     }
 
     /// Queues work that the original has executed. `digest` is the state digest that this work has
-    /// caused, if any. All packets of the work must already have been passed to
-    /// `expect`.
+    /// caused, if any. All packets of the work must already have been passed to `expect`.
     ///
     /// # Errors
     /// The twin has got a different result, for this or earlier work.

@@ -3,8 +3,8 @@
 //! # Sweeps
 //!
 //! A sweep repeats one check for many seeds, crash points or configurations. By default it runs
-//! only a [`sample`], so that `cargo test` stays quick. With `HOVERCRAFT_FULL_TESTS=1` it runs every
-//! case. `.ci/full` sets the variable.
+//! only a [`sample`], so that `cargo test` stays quick. With `HOVERCRAFT_FULL_TESTS=1` it runs
+//! every case. `.ci/full` sets the variable.
 //!
 //! # Tools, permissions and kernel features
 //!

@@ -2,8 +2,9 @@
 //!
 //! Run it with `cargo bench -p hovercraft-bundled --bench local_reads`.
 //!
-//! The three durable nodes run in this process, with keys, so the linearizable read crosses only the
-//! loopback device. One thread makes one read at a time, and the kinds of reads alternate in rounds.
+//! The three durable nodes run in this process, with keys, so the linearizable read crosses only
+//! the loopback device. One thread makes one read at a time, and the kinds of reads alternate in
+//! rounds.
 
 use std::error::Error;
 use std::time::{Duration, Instant};

@@ -1,5 +1,5 @@
-//! Measures writes from many tasks that share one `AsyncClient`, to the key-value store and to a typed
-//! service with a table.
+//! Measures writes from many tasks that share one `AsyncClient`, to the key-value store and to a
+//! typed service with a table.
 //!
 //! `cargo bench -p hovercraft-bundled --bench tasks` uses 1000 tasks; append `-- 100` for 100.
 //!
@@ -56,8 +56,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     measure::<_, Store, Store, _>("typed", |key| (key, VALUE.to_owned()), tasks)
 }
 
-/// Starts three nodes of the service `S`, and measures them with a client of the interface `I`. `set`
-/// makes the request for a key.
+/// Starts three nodes of the service `S`, and measures them with a client of the interface `I`.
+/// `set` makes the request for a key.
 fn measure<
     Kind,
     S: IntoStateMachine<Kind> + Default + 'static,

@@ -124,7 +124,8 @@ enum KvCommand {
     },
     /// Print how many bytes the store has, and its quota; with an argument, set the quota first.
     ///
-    /// Above the quota, all writes except deletes are refused. See `hovercraft cluster quota --help`.
+    /// Above the quota, all writes except deletes are refused. See
+    /// `hovercraft cluster quota --help`.
     Quota {
         /// The new quota in mebibytes. Setting it needs an operator's key.
         #[arg(value_name = "MIB")]

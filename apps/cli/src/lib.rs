@@ -1,5 +1,5 @@
-//! The `hovercraft` binary: the commands that every program has, the
-//! [bundled services](hovercraft_bundled), and the `kv`, `lock`, `redis` and `new` commands.
+//! The `hovercraft` binary: the commands that every program has, the [bundled
+//! services](hovercraft_bundled), and the `kv`, `lock`, `redis` and `new` commands.
 //!
 //! The `release` profile does not optimise this crate. Code that runs for each request belongs
 //! elsewhere, and so does the instantiation of such code if it is generic.

@@ -50,8 +50,8 @@ impl Expiries {
         self.queue.set(&[&deadline, key].concat(), &[]);
     }
 
-    /// Whether the write that has just added a deadline should remove a batch. The queue cannot grow
-    /// without passing such a length, so no counter is needed.
+    /// Whether the write that has just added a deadline should remove a batch. The queue cannot
+    /// grow without passing such a length, so no counter is needed.
     pub(super) fn is_batch_owed(&self, context: &QueryContext) -> bool {
         self.may_be_overdue(context) && self.queue.len().is_multiple_of(DEADLINES_PER_BATCH)
     }

@@ -7,8 +7,8 @@ use bytes::Bytes;
 
 use super::codec::{PAGE_MAX, Page, Response};
 
-/// Merges the sorted key-value pairs of all `ranges`, and returns the first page. It has at
-/// most `limit` pairs and `bytes_max` bytes.
+/// Merges the sorted key-value pairs of all `ranges`, and returns the first page. It has at most
+/// `limit` pairs and `bytes_max` bytes.
 pub(super) fn scan(
     ranges: impl Iterator<Item = impl Iterator<Item = (Bytes, Bytes)>>,
     limit: u64,

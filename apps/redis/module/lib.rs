@@ -135,8 +135,8 @@ fn is_idempotent(filter: Filter) -> bool {
     false
 }
 
-/// Whether this Redis command is forbidden in Lua scripts. The ban holds even after `DEBUG
-/// SET-DISABLE-DENY-SCRIPTS`.
+/// Whether this Redis command is forbidden in Lua scripts. The ban holds even after
+/// `DEBUG SET-DISABLE-DENY-SCRIPTS`.
 fn is_denied_to_scripts(spec: &Spec, filter: Filter) -> bool {
     match (spec.name, spec.kind) {
         // The module itself kills a script, which is still running then.

@@ -1,12 +1,12 @@
-//! `cargo bench -p hovercraft-bench --bench instructions` counts the instructions and allocations of the
-//! hot pieces, and of each role for a write in a full bundle. Other programs cannot disturb these
-//! figures. They are compared with `framework/bench/instructions.toml`: more than 5 % above is a
-//! failure. With another compiler than the recorded one the limit is 25 %, because that compiler
-//! may generate more instructions for the same code.
+//! `cargo bench -p hovercraft-bench --bench instructions` counts the instructions and allocations
+//! of the hot pieces, and of each role for a write in a full bundle. Other programs cannot disturb
+//! these figures. They are compared with `framework/bench/instructions.toml`: more than 5 % above
+//! is a failure. With another compiler than the recorded one the limit is 25 %, because that
+//! compiler may generate more instructions for the same code.
 //!
-//! `-- --write` replaces the file. A commit that raises a figure says why. Every piece runs twice under
-//! callgrind with different numbers of repetitions; the difference excludes the setup. Without
-//! valgrind, the program prints that it is skipped and does nothing.
+//! `-- --write` replaces the file. A commit that raises a figure says why. Every piece runs twice
+//! under callgrind with different numbers of repetitions; the difference excludes the setup.
+//! Without valgrind, the program prints that it is skipped and does nothing.
 
 #![allow(missing_docs, reason = "a program")]
 
@@ -159,7 +159,8 @@ fn repeat(name: &str, count: u64) -> Result<ExitCode, Box<dyn Error>> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Instructions and allocations of a whole run, including the setup. With a `role`, only its own count.
+/// Instructions and allocations of a whole run, including the setup. With a `role`, only its own
+/// count.
 fn count(name: &str, role: Option<&str>, repetitions: u64) -> Result<(u64, u64), Box<dyn Error>> {
     let output = Command::new("valgrind")
         .args(["--tool=callgrind", "--callgrind-out-file=/dev/null"])

@@ -260,8 +260,8 @@ fn longest_bar(groups: &[String], series: &[(String, Vec<Option<f64>>)]) -> Resu
     if groups.is_empty() || high <= 0.0 { Err(ChartError::Empty) } else { Ok(high) }
 }
 
-/// Returns the SVG of a chart. `draw` adds the axes and the data to a frame that has the title
-/// and the margins.
+/// Returns the SVG of a chart. `draw` adds the axes and the data to a frame that has the title and
+/// the margins.
 fn render(
     labels: Labels<'_>,
     size: (u32, u32),

@@ -9,7 +9,8 @@ use hovercraft_core::node::CounterValue;
 use r2p2_udp::Provider;
 use serde::Serialize;
 
-/// The share of received datagrams below which a run does not count as a measurement of kernel bypass.
+/// The share of received datagrams below which a run does not count as a measurement of kernel
+/// bypass.
 const RING_SHARE_MIN: f64 = 0.5;
 
 /// The datapaths of one system. It is written as `SERVERS:CLIENTS`, or as one name for both.
@@ -147,8 +148,8 @@ impl Datagrams {
     }
 }
 
-/// Fails unless `who` has received most datagrams through rings. A bypassing datapath falls back to its
-/// sockets without an error, and the result would then carry the wrong name.
+/// Fails unless `who` has received most datagrams through rings. A bypassing datapath falls back to
+/// its sockets without an error, and the result would then carry the wrong name.
 ///
 /// Transmitted datagrams prove nothing, because runs for one receiver use the socket by design.
 pub(crate) fn expect_rings(who: &str, received_share: f64) -> Result<(), Failure> {

@@ -3,7 +3,8 @@
 //! This crate has the commands, their reports and their charts. The `release` profile does not
 //! optimise it, so code that runs for each request belongs in [`hovercraft_measure`].
 //!
-//! The project's unpublished `lab` binary builds further subcommands and options from these modules.
+//! The project's unpublished `lab` binary builds further subcommands and options from these
+//! modules.
 
 #![forbid(unsafe_code)]
 

@@ -1,7 +1,7 @@
 //! A network of namespaces: one for each host, and one with a bridge that connects them.
 //!
-//! The nodes, the aggregator and the load generator are separate hosts, each with one veth interface,
-//! because a datapath that bypasses the kernel needs an interface for itself.
+//! The nodes, the aggregator and the load generator are separate hosts, each with one veth
+//! interface, because a datapath that bypasses the kernel needs an interface for itself.
 //!
 //! The namespaces have no names. Only descriptors and processes keep them alive, so the kernel
 //! removes them with all their interfaces when this program ends, even after `kill -9`.
@@ -50,8 +50,8 @@ pub(crate) struct Hosts {
 
 /// The virtual network of one cluster. A process can have only one at a time.
 ///
-/// While the network exists, the thread that created it is on the host of the load generator. So are the
-/// threads and processes that this thread starts.
+/// While the network exists, the thread that created it is on the host of the load generator. So
+/// are the threads and processes that this thread starts.
 #[derive(Debug)]
 pub(crate) struct Network {
     switch: &'static Switch,
@@ -62,8 +62,8 @@ pub(crate) struct Network {
 }
 
 impl Network {
-    /// Connects the hosts to the switch. The links of the nodes carry `link_mbit` in each direction.
-    /// `clients` is the datapath of the load generator.
+    /// Connects the hosts to the switch. The links of the nodes carry `link_mbit` in each
+    /// direction. `clients` is the datapath of the load generator.
     pub(crate) fn new(hosts: Hosts, link_mbit: Option<u32>, clients: &Provider) -> Result<Self, Failure> {
         let home = Home::current()?;
         let switch = Switch::shared()?;
@@ -78,7 +78,8 @@ impl Network {
         }
 
         load.enter()?;
-        // This reports a missing capability before any node starts, and keeps the setup out of the first run.
+        // This reports a missing capability before any node starts, and keeps the setup out of the
+        // first run.
         clients.attach(INTERFACE).map_err(Failure::new)?;
         Ok(network)
     }
@@ -88,7 +89,8 @@ impl Network {
         self.nodes.iter().map(|(id, namespace)| (*id, namespace.path()))
     }
 
-    /// Calls `start` on the aggregator's host, if there is one, so that a new aggregator process runs there.
+    /// Calls `start` on the aggregator's host, if there is one, so that a new aggregator process
+    /// runs there.
     pub(crate) fn on_aggregator_host<T>(&self, start: impl FnOnce() -> Result<T, Failure>) -> Result<T, Failure> {
         self.aggregator.as_ref().unwrap_or(self.load).enter()?;
         let started = start();
@@ -166,11 +168,13 @@ impl Switch {
     }
 }
 
-/// Creates a host and connects it to the bridge. The calling thread ends up in the namespace `switch`.
+/// Creates a host and connects it to the bridge. The calling thread ends up in the namespace
+/// `switch`.
 fn add_host(switch: &Namespace, number: u16, link_mbit: Option<u32>) -> Result<Namespace, Failure> {
     let host = Namespace::enter_new()?;
     let port = port(number);
-    // The load's hosts still have the hardware addresses of the previous cluster in their ARP caches.
+    // The load's hosts still have the hardware addresses of the previous cluster in their ARP
+    // caches.
     let mac = format!("02:00:00:00:00:{number:02x}");
     execute(&format!("ip link add {INTERFACE} address {mac} type veth peer name {port} netns {}", switch.path()))?;
     bring_up(address(number))?;

@@ -203,7 +203,8 @@ impl System {
         let aggregator = self.cluster.as_ref().and_then(|cluster| cluster.aggregator.as_ref());
         let aggregator = aggregator.and_then(|aggregator| process::processor_time(aggregator.pid()).ok());
         let ids: Vec<u16> = options.nodes.iter().map(|(id, _)| id.0).collect();
-        // The load may bypass the kernel, but a status request should not set up rings during the measurement.
+        // The load may bypass the kernel, but a status request should not set up rings during the
+        // measurement.
         let options = self.cluster.as_ref().map_or_else(|| options.clone(), LocalCluster::client_options);
         let options = ClientOptions { timeout: STATUS_TIMEOUT, ..options };
         let reports: Vec<StatusReport> = local::ask_all(&options, &ids).into_iter().filter_map(Result::ok).collect();

@@ -203,8 +203,8 @@ pub(super) fn shown(trials: &[Trial]) -> (Vec<&Trial>, bool) {
     (trials.iter().filter(|trial| trial.usable || (is_uncertain && trial.latency.count > 0)).collect(), is_uncertain)
 }
 
-/// Table of the percentiles of each class, as medians over the [`shown`] trials of each named group.
-/// `None` if the workload has no classes.
+/// Table of the percentiles of each class, as medians over the [`shown`] trials of each named
+/// group. `None` if the workload has no classes.
 pub(super) fn class_table<'a>(title: &str, groups: impl Iterator<Item = (String, &'a [Trial])>) -> Option<Table> {
     let mut table = None;
     for (name, trials) in groups {

@@ -85,7 +85,8 @@ pub struct WorkloadOptions {
     #[arg(long, value_name = "TIME", value_parser = parse_service_time, default_value = "0", help_heading = "Load")]
     #[doc(hidden)]
     pub service_time: ServiceTime,
-    /// Share of operations that are reads, such as 50% or 0.5. Some workloads define their own share.
+    /// Share of operations that are reads, such as 50% or 0.5. Some workloads define their own
+    /// share.
     #[arg(long, value_name = "SHARE", value_parser = parse_whole_share, default_value = "0", help_heading = "Load")]
     pub reads: f64,
     /// Number of records that the service is filled with, 1 to 10000000.

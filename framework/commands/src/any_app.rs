@@ -147,8 +147,8 @@ pub struct AnyApp {
     show_request: fn(&[u8]) -> Option<String>,
     client_hello: fn() -> Result<ClientHello, String>,
     pub(crate) factory: ServiceFactory,
-    /// Creates a service that records all its writes, so that `demo` can check them afterwards. `None`
-    /// if `demo` does not need that.
+    /// Creates a service that records all its writes, so that `demo` can check them afterwards.
+    /// `None` if `demo` does not need that.
     pub(crate) recording_factory: Option<ServiceFactory>,
 }
 
@@ -328,8 +328,8 @@ impl AnyApp {
         self.suggestion.clone().or_else(|| self.sample_call()).unwrap_or_else(|| "status".to_owned())
     }
 
-    /// Returns a `call` with a short random request. It prefers a read, because the cluster may have
-    /// real data.
+    /// Returns a `call` with a short random request. It prefers a read, because the cluster may
+    /// have real data.
     fn sample_call(&self) -> Option<String> {
         let draw = self.requests.as_ref()?;
         let mut rng = SmallRng::seed_from_u64(1);

@@ -38,8 +38,8 @@ impl TrustArgs {
         self.trust || !self.key.is_empty()
     }
 
-    /// Returns the key with which to sign a backup that is derived from the checked files. With --trust
-    /// there is none, because the signature would vouch for unchecked files.
+    /// Returns the key with which to sign a backup that is derived from the checked files. With
+    /// --trust there is none, because the signature would vouch for unchecked files.
     pub(crate) fn signer(&self, config: &ClusterConfig) -> CurrentKeys {
         CurrentKeys(match self.key.first() {
             _ if self.trust => KeySource::Insecure,
@@ -56,7 +56,8 @@ impl TrustArgs {
         let named = self.key.iter().cloned().map(KeySource::File);
         let sources: Vec<_> = if self.key.is_empty() { vec![config.key_source()] } else { named.collect() };
 
-        // The configuration may be that of an unrelated cluster, so `insecure` does not imply trust.
+        // The configuration may be that of an unrelated cluster, so `insecure` does not imply
+        // trust.
         let load = |source: KeySource| -> Result<_, Failure> {
             let keys = source.peek().map_err(Failure::new)?.ok_or_else(|| no_key(&source))?;
             Ok(TrustedKey { source, keys })
@@ -79,8 +80,9 @@ pub(crate) struct TrustedKey {
 }
 
 impl Trust {
-    /// Verifies the backup at `path`, and returns `config` with the key file that has signed it. The
-    /// writes of a service may depend on that key: Redis derives the order of its hash tables from it.
+    /// Verifies the backup at `path`, and returns `config` with the key file that has signed it.
+    /// The writes of a service may depend on that key: Redis derives the order of its hash tables
+    /// from it.
     pub(crate) fn config_for(&self, path: &Path, config: &ClusterConfig) -> Result<ClusterConfig, ArchiveError> {
         let mut config = config.clone();
         if let Some(KeySource::File(key_file)) = self.signer_of(path)? {
@@ -151,8 +153,8 @@ fn no_key(source: &KeySource) -> Failure {
     Failure::new(what).todo("Name the key file of the cluster that was backed up with --key, or pass --trust.")
 }
 
-/// Checks that the backups at `path` are signed with the key of `source`. An insecure cluster has no
-/// key, so its backups pass.
+/// Checks that the backups at `path` are signed with the key of `source`. An insecure cluster has
+/// no key, so its backups pass.
 pub(crate) fn verify(source: &KeySource, path: &Path) -> Result<(), Failure> {
     match (source.peek().map_err(Failure::new)?, source.path()) {
         (Some(keys), _) => keys.verify_backup(path).map_err(Failure::new),

@@ -188,8 +188,8 @@ pub(crate) fn within<T>(
     Ok((result, timeout.saturating_sub(spent).max(Duration::from_millis(1))))
 }
 
-/// Reads the configuration for work that needs no cluster. Without a `path` and without a cluster of
-/// `up`, returns the default.
+/// Reads the configuration for work that needs no cluster. Without a `path` and without a cluster
+/// of `up`, returns the default.
 pub(crate) fn config_or_default(path: Option<&Path>) -> Result<ClusterConfig, Failure> {
     match find_config(path) {
         Ok(path) => load_config(&path),

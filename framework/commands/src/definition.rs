@@ -12,7 +12,8 @@ type Run = Box<dyn Fn(&ArgMatches) -> Result<ExitCode, Failure> + Send + Sync>;
 /// need them.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Section {
-    /// Start a cluster on this machine, and send requests. A program's own commands are here by default.
+    /// Start a cluster on this machine, and send requests. A program's own commands are here by
+    /// default.
     Try,
     /// Write and test a service.
     Develop,

@@ -47,8 +47,8 @@ pub(crate) fn set_program_name(name: &str, path: &str) {
     _ = NAMES.set(Names { path: path.to_owned(), short: short.to_owned() });
 }
 
-/// Returns the prefix of every command line: the name of the executable file, or several
-/// words such as `cargo lab` or `shop admin`.
+/// Returns the prefix of every command line: the name of the executable file, or several words such
+/// as `cargo lab` or `shop admin`.
 pub fn program_name() -> &'static str {
     NAMES.get().map_or("hovercraft", |names| &names.path)
 }

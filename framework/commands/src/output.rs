@@ -110,7 +110,8 @@ impl From<ConnectError> for Failure {
 }
 
 impl From<CallError> for Failure {
-    /// Explains the error to the user of a command: whether the command was executed, and what to do.
+    /// Explains the error to the user of a command: whether the command was executed, and what to
+    /// do.
     fn from(error: CallError) -> Self {
         use CallErrorKind as Kind;
 

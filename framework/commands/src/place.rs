@@ -1,5 +1,4 @@
-//! Directory of a local cluster: configuration, logs and key. It is removed with the
-//! cluster.
+//! Directory of a local cluster: configuration, logs and key. It is removed with the cluster.
 
 use std::fs::{self, DirBuilder, File};
 use std::io;

@@ -244,8 +244,8 @@ pub(crate) fn relaunch_through_host() {
     RELAUNCHES_THROUGH_HOST.store(true, Ordering::Relaxed);
 }
 
-/// Returns the command that the parent has appended, if it has
-/// [relaunched](relaunch_through_host) this program.
+/// Returns the command that the parent has appended, if it has [relaunched](relaunch_through_host)
+/// this program.
 pub(crate) fn relaunched_command() -> Option<Vec<OsString>> {
     // Without a parent, the marker is just a value that a user has passed.
     std::env::var_os(PARENT)?;

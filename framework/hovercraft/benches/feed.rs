@@ -1,10 +1,10 @@
 //! Compares a feed that has seen ten million events with a new one, on disk.
 //!
-//! Run it with `cargo bench -p hovercraft --no-default-features --bench feed`, and append `-- 2` for two
-//! million. The files are in `$TMPDIR`, which should be on a disk.
+//! Run it with `cargo bench -p hovercraft --no-default-features --bench feed`, and append `--
+//! 2` for two million. The files are in `$TMPDIR`, which should be on a disk.
 //!
-//! Each feed is the outbox of a durable node in this process. Its backlog spans several checkpoints, so
-//! events are on disk when they are trimmed, and leave tombstones there.
+//! Each feed is the outbox of a durable node in this process. Its backlog spans several
+//! checkpoints, so events are on disk when they are trimmed, and leave tombstones there.
 
 use std::error::Error;
 use std::path::Path;

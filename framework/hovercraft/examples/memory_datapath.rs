@@ -2,8 +2,8 @@
 //! It has the shape of a driver that bypasses the kernel. Each card has a pool of frames, which it
 //! lends to its thread, and no datagram passes a socket.
 //!
-//! `cargo run -p hovercraft --features conformance --example memory_datapath` runs the conformance suite, and then three
-//! nodes and a client on it.
+//! `cargo run -p hovercraft --features conformance --example memory_datapath` runs the conformance
+//! suite, and then three nodes and a client on it.
 
 use std::collections::VecDeque;
 use std::error::Error;

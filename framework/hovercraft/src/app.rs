@@ -106,9 +106,9 @@ impl<K: 'static, S: Runnable<K> + 'static> App<S, K> {
 
     /// Makes `up`, the command that starts a local cluster, also start a front end: a proxy to
     /// which clients connect over TCP. To do so, `up` runs this program's
-    /// [command](crate::Program::command) named `command`, with the options `--config FILE --listen
-    /// ADDRESS`. The function `client` takes the proxy's TCP port, and returns the client command
-    /// line that `up` suggests to the user.
+    /// [command](crate::Program::command) named `command`, with the options
+    /// `--config FILE --listen ADDRESS`. The function `client` takes the proxy's TCP port, and
+    /// returns the client command line that `up` suggests to the user.
     pub fn front_end(mut self, command: &'static str, client: fn(u16) -> String) -> Self {
         self.app.front_end = Some(FrontEnd { command, client });
         self

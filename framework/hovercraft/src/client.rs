@@ -1,12 +1,13 @@
 //! Clients of a cluster. [`Client`] makes one call at a time, and [`PipelinedClient`] has many in
-//! flight. With the `tokio` feature, the tasks of an asynchronous application share an `AsyncClient`.
+//! flight. With the `tokio` feature, the tasks of an asynchronous application share an
+//! `AsyncClient`.
 //!
 //! The parameter of a client is the service. `Client<Counter>` sends and returns the values of
 //! [`Counter`](crate::Service), and `Client<Bytes>` sends and returns bytes.
 //!
 //! A call returns the reply or a [`CallError`], which says whether the request was
-//! [executed](CallError::executed) anyway. If it may have been, only a retry with an
-//! [idempotency key](Client::call_idempotent) is safe:
+//! [executed](CallError::executed) anyway. If it may have been, only a retry with an [idempotency
+//! key](Client::call_idempotent) is safe:
 //!
 //! ```no_run
 //! # use hovercraft::{Class, Context, QueryContext, Service};

@@ -71,12 +71,13 @@
 //!
 //! A call without a reply returns a [`CallError`], which says whether the request was executed.
 //!
-//! **Test it.** A [`Harness`](testing::Harness) runs the service in a unit test, where you decide when
-//! time passes.
+//! **Test it.** A [`Harness`](testing::Harness) runs the service in a unit test, where you decide
+//! when time passes.
 //!
 //! # Guide
-//! This reference describes each item. The guide explains how they work together, and is part of the
-//! source repository. That has no public address yet, so the pages are named here instead of linked:
+//! This reference describes each item. The guide explains how they work together, and is part of
+//! the source repository. That has no public address yet, so the pages are named here instead of
+//! linked:
 //!
 //! | Subject | Page | Items |
 //! |---|---|---|
@@ -90,8 +91,9 @@
 //! | Tests | `docs/guide/test-your-service.md` | [`testing`] |
 //! | Your own network I/O | `docs/guide/datapaths.md` | [`datapath`] |
 //!
-//! A citation such as "protocol.md §3.7" refers to `docs/internals/protocol.md`. You do not need it to
-//! use an item. In a checkout, `deploy/release/book` builds all pages as a searchable book.
+//! A citation such as "docs/internals/protocol/clusters.md#timelines" refers to
+//! `docs/internals/protocol.md`. You do not need it to use an item. In a checkout,
+//! `deploy/release/book` builds all pages as a searchable book.
 //!
 //! # Stability
 //! The items in this documentation follow semantic versioning. Hidden items are internal, and so

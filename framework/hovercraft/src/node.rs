@@ -42,7 +42,8 @@ use crate::config::Address;
 ///
 /// # Restarts
 /// The node is supervised. After a failure it logs the reason and restarts with a new copy of the
-/// service, while handles, [`role_changes`](Self::role_changes) and the metrics endpoint stay valid.
+/// service, while handles, [`role_changes`](Self::role_changes) and the metrics endpoint stay
+/// valid.
 ///
 /// | Failure | What the node does |
 /// |---|---|
@@ -64,16 +65,17 @@ impl<S> Node<S> {
     /// Starts node `id` of the cluster that `config` describes.
     ///
     /// `new` creates the service, which implements [`Service`](crate::Service) or
-    /// [`StateMachine`](crate::service::StateMachine). It is called for every start, and must return
-    /// the same initial state each time and on every node. `name` is the service's name. The cluster
-    /// stores it, and refuses a build with another one.
+    /// [`StateMachine`](crate::service::StateMachine). It is called for every start, and must
+    /// return the same initial state each time and on every node. `name` is the service's name. The
+    /// cluster stores it, and refuses a build with another one.
     ///
     /// This function blocks while the node reads its log, and returns with the node's sockets open.
-    /// A node without data then waits until its cluster adds it, or until [`init`] creates the cluster.
+    /// A node without data then waits until its cluster adds it, or until [`init`] creates the
+    /// cluster.
     ///
-    /// It raises the process's soft limit on open files to the hard limit, which matters only to code
-    /// that calls `select(2)`. It installs no signal handler, panic hook or `tracing` subscriber, and
-    /// the node never exits the process.
+    /// It raises the process's soft limit on open files to the hard limit, which matters only to
+    /// code that calls `select(2)`. It installs no signal handler, panic hook or `tracing`
+    /// subscriber, and the node never exits the process.
     ///
     /// # Errors
     /// Why the node cannot start. Unlike later starts, this first one is not retried.
@@ -128,8 +130,9 @@ impl<S> Node<S> {
     /// Whether this node is the leader, as far as it knows.
     ///
     /// Use it to choose the node that does periodic work. A leader that is cut off from the others
-    /// learns only later that they have elected another one, so two nodes may return `true` at the same
-    /// time. If work must not be done twice, send it to the service as a write, and let the state decide.
+    /// learns only later that they have elected another one, so two nodes may return `true` at the
+    /// same time. If work must not be done twice, send it to the service as a write, and let the
+    /// state decide.
     pub fn is_leader(&self) -> bool {
         self.supervisor.is_leader()
     }
@@ -139,13 +142,14 @@ impl<S> Node<S> {
         self.supervisor.role_changes()
     }
 
-    /// Whether this node is ready: it may vote, knows a leader, and has executed everything that was
-    /// committed up to a second ago. Use it for a readiness probe.
+    /// Whether this node is ready: it may vote, knows a leader, and has executed everything that
+    /// was committed up to a second ago. Use it for a readiness probe.
     pub fn is_ready(&self) -> bool {
         self.supervisor.is_ready()
     }
 
-    /// Says why this node is not ready, such as "it knows no leader". Returns `None` if it is ready.
+    /// Says why this node is not ready, such as "it knows no leader". Returns `None` if it is
+    /// ready.
     ///
     /// The text contains no paths and no data of the service, so a public health check can show it.
     pub fn unready_reason(&self) -> Option<String> {
@@ -154,9 +158,9 @@ impl<S> Node<S> {
 
     /// Whether this node has neither stopped for good nor hangs. Use it for a liveness probe.
     ///
-    /// Each call pings the node's network thread without waiting for it. The node hangs if a ping has
-    /// been unanswered for 30 s, so only repeated calls detect that. A node that waits for other
-    /// nodes is live, and so is one whose restart has taken less than ten minutes.
+    /// Each call pings the node's network thread without waiting for it. The node hangs if a ping
+    /// has been unanswered for 30 s, so only repeated calls detect that. A node that waits for
+    /// other nodes is live, and so is one whose restart has taken less than ten minutes.
     pub fn is_live(&self) -> bool {
         self.supervisor.is_live()
     }
@@ -179,7 +183,8 @@ impl<S> Node<S> {
     /// Waits until the node [is ready](Self::is_ready), for however many restarts that takes.
     ///
     /// # Errors
-    /// The failure that stopped the node for good, or [`NodeErrorKind::Stopped`] if it was asked to stop.
+    /// The failure that stopped the node for good, or [`NodeErrorKind::Stopped`] if it was asked to
+    /// stop.
     pub async fn ready(&self) -> Result<(), NodeError> {
         self.supervisor.ready().await
     }
@@ -231,22 +236,20 @@ impl<S> Node<S> {
 impl<S: Interface> Node<S> {
     /// Executes a read on this node's own replica, whose state may be stale.
     ///
-    /// The read sees only committed writes. It sees no older state than the reads before it, unless the
-    /// node has lost its log meanwhile. The replica is usually at most one heartbeat behind, but a node
-    /// that is cut off keeps answering, so there is no bound.
+    /// The read sees only committed writes. It sees no older state than the reads before it, unless
+    /// the node has lost its log meanwhile. The replica is usually at most one heartbeat behind,
+    /// but a node that is cut off keeps answering, so there is no bound.
     ///
     /// To see a client's own writes, use [`read_stale_after`](Self::read_stale_after).
     ///
     /// In `query`, the context has no client, and its time is that of the latest log entry.
     ///
     /// # Errors
-    /// - [`Unavailable`](crate::client::CallErrorKind::Unavailable) if the node is not
-    ///   running, or its replica is catching up after a start, loading a snapshot, halted, diverged
-    ///   or under repair. A client can still read from the other nodes.
-    /// - [`Misclassified`](crate::client::CallErrorKind::Misclassified) if the request is a
-    ///   write.
-    /// - [`QueueFull`](crate::client::CallErrorKind::QueueFull) if 4096 local reads are
-    ///   pending.
+    /// - [`Unavailable`](crate::client::CallErrorKind::Unavailable) if the node is not running, or
+    ///   its replica is catching up after a start, loading a snapshot, halted, diverged or under
+    ///   repair. A client can still read from the other nodes.
+    /// - [`Misclassified`](crate::client::CallErrorKind::Misclassified) if the request is a write.
+    /// - [`QueueFull`](crate::client::CallErrorKind::QueueFull) if 4096 local reads are pending.
     /// - [`Timeout`](crate::client::CallErrorKind::Timeout) if the service is busy for
     ///   `client.operation_timeout_ms`.
     /// - The errors that the service causes in a client's read, such as a panic in `query`.
@@ -257,7 +260,8 @@ impl<S: Interface> Node<S> {
         self.read_stale_after(Position::default(), request)
     }
 
-    /// Like [`read_stale`](Self::read_stale), but first waits until the replica has reached `position`.
+    /// Like [`read_stale`](Self::read_stale), but first waits until the replica has reached
+    /// `position`.
     ///
     /// Pass a client's `position()` to read that client's writes. Later writes of other clients may
     /// still be missing.
@@ -265,10 +269,10 @@ impl<S: Interface> Node<S> {
     /// # Errors
     /// As for [`read_stale`](Self::read_stale), and:
     ///
-    /// - [`Timeout`](crate::client::CallErrorKind::Timeout) if the position is not reached
-    ///   within `client.operation_timeout_ms`.
-    /// - [`ClusterReplaced`](crate::client::CallErrorKind::ClusterReplaced), immediately,
-    ///   if the position belongs to another cluster, as it does after a restore.
+    /// - [`Timeout`](crate::client::CallErrorKind::Timeout) if the position is not reached within
+    ///   `client.operation_timeout_ms`.
+    /// - [`ClusterReplaced`](crate::client::CallErrorKind::ClusterReplaced), immediately, if the
+    ///   position belongs to another cluster, as it does after a restore.
     pub fn read_stale_after<'a>(
         &'a self,
         position: Position,

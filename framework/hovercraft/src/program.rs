@@ -29,8 +29,8 @@ pub fn main<K: 'static, S: Runnable<K> + 'static>(name: &str, new: impl Fn() -> 
 
 /// A program for one or more services, with the commands that the features of this crate bring.
 ///
-/// [`main`] is enough for a program with one service. `Program` is for several
-/// services, and for commands of your own:
+/// [`main`] is enough for a program with one service. `Program` is for several services, and for
+/// commands of your own:
 ///
 /// ```no_run
 /// # use hovercraft::{App, Program};
@@ -84,8 +84,8 @@ impl Program {
         self
     }
 
-    /// Adds a command. `A` defines its arguments, and its documentation is the help. The help of the
-    /// program lists the command before `call`.
+    /// Adds a command. `A` defines its arguments, and its documentation is the help. The help of
+    /// the program lists the command before `call`.
     pub fn command<A: clap::Args + 'static>(
         mut self,
         name: &'static str,

@@ -7,7 +7,8 @@ use crate::contents::optional_commands;
 /// One of the commands `up`, `status`, `cluster`, `doctor` and so on, as a subcommand in your own
 /// clap parser.
 ///
-/// Pass it to [`App::run_command`](crate::App::run_command), which checks its arguments and runs it:
+/// Pass it to [`App::run_command`](crate::App::run_command), which checks its arguments and runs
+/// it:
 ///
 /// ```no_run
 /// # use simulator::Registers as Shop;
@@ -33,8 +34,8 @@ use crate::contents::optional_commands;
 /// }
 /// ```
 ///
-/// This binary has `shop status` beside `shop serve`. For `shop admin status`, declare the variant as
-/// `#[command(subcommand)] Admin(hovercraft::Command)`.
+/// This binary has `shop status` beside `shop serve`. For `shop admin status`, declare the variant
+/// as `#[command(subcommand)] Admin(hovercraft::Command)`.
 ///
 /// # With clap's builder
 /// ```

@@ -1,4 +1,5 @@
-//! Records when each operation of a load was answered, and the result of each increment of a counter.
+//! Records when each operation of a load was answered, and the result of each increment of a
+//! counter.
 //!
 //! `bench failover` computes the outage from the times. It compares the increments with the
 //! counter's final value to find writes that were lost or executed twice.
@@ -97,7 +98,8 @@ impl Requests for Recorded {
     }
 }
 
-/// Whether the faults of a benchmark can cause `error`. Any other error shows a mistake in its setup.
+/// Whether the faults of a benchmark can cause `error`. Any other error shows a mistake in its
+/// setup.
 fn is_caused_by_faults(error: &CallError) -> bool {
     let is_transient =
         matches!(error.kind(), CallErrorKind::Unavailable | CallErrorKind::Overloaded | CallErrorKind::ReplyLost);

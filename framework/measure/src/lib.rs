@@ -1,7 +1,7 @@
 //! Load generation, latency measurement, and statistics that decide whether a result is valid.
 //!
-//! `hovercraft bench` drives this crate, which has the loops that it runs per request. The
-//! deciding modules are sans-IO: they take time, seeds and samples as arguments.
+//! `hovercraft bench` drives this crate, which has the loops that it runs per request. The deciding
+//! modules are sans-IO: they take time, seeds and samples as arguments.
 //! - [`arrivals`] and [`load`] decide when each operation is sent.
 //! - [`operations`] and [`popularity`] decide what it does, and to which record.
 //! - [`random_requests`] generates the requests of a service that has no workload of its own.
@@ -15,8 +15,7 @@
 //! The other modules do I/O: [`generator`] owns sockets and threads, [`tcp`] loads systems that do
 //! not speak R2P2, and [`machine`] describes the machine.
 //!
-//! This crate prints nothing, and leaves it to the caller to choose what a result is compared
-//! with.
+//! This crate prints nothing, and leaves it to the caller to choose what a result is compared with.
 
 #![deny(unsafe_code)]
 

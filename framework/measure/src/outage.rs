@@ -1,8 +1,7 @@
 //! Effect of a fault on clients, computed from the times of their operations.
 //!
 //! A leader that has been stopped cannot order an operation that is sent afterwards. So the first
-//! reply to such an operation proves that a new leader is ordering, whichever node sends the
-//! reply.
+//! reply to such an operation proves that a new leader is ordering, whichever node sends the reply.
 
 use std::time::Duration;
 
@@ -38,8 +37,7 @@ pub struct Outage {
     /// Longest period without a reply that ended after the fault began.
     #[serde(rename = "silence_us", serialize_with = "serialize_us")]
     pub silence: Duration,
-    /// Longest period without a reply before the fault: the normal value for this load and
-    /// machine.
+    /// Longest period without a reply before the fault: the normal value for this load and machine.
     #[serde(rename = "silence_before_us", serialize_with = "serialize_us")]
     pub silence_before: Duration,
     /// Duration of the slowest operation that was in flight at the fault or sent after it.

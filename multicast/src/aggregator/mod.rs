@@ -1,5 +1,5 @@
 //! The aggregator combines the acknowledgements of a group into one message to all members
-//! (protocol.md §8).
+//! (docs/internals/protocol/aggregator.md).
 //!
 //! # Operation
 //! A leader *arms* the aggregator: it sends [`Arm`] with the group's members for this term, and
@@ -77,7 +77,8 @@ pub struct AggregatorConfig {
     /// The groups that this aggregator serves. It ignores all others.
     pub groups: Vec<GroupConfig>,
     /// Minimum time between two messages in which the aggregator tells the leader of
-    /// acknowledgements that have not advanced the commit index (`d` in protocol.md §8).
+    /// acknowledgements that have not advanced the commit index (`d` in
+    /// docs/internals/protocol/aggregator.md).
     pub forward_after: Duration,
     /// How long the aggregator keeps a follower's acknowledgement that has arrived before the
     /// leader's Append that it acknowledges.

@@ -1,5 +1,5 @@
 //! Credits for requests that a gateway or router has forwarded and that are not answered yet
-//! (protocol.md §9).
+//! (docs/internals/protocol/flow-control.md).
 //!
 //! Each RPC id holds at most one credit, which has a deadline. The number of used credits is
 //! therefore the number of RPC ids in the table, and FEEDBACK cannot corrupt it. FEEDBACK for an id

@@ -1,5 +1,6 @@
 //! The gateway admits requests to a group, so that overload is refused before it reaches the nodes
-//! (protocol.md §9). It also sends requests to all nodes for clients that cannot do so themselves.
+//! (docs/internals/protocol/flow-control.md). It also sends requests to all nodes for clients that
+//! cannot do so themselves.
 //!
 //! Clients with sessions slow down by themselves. The gateway protects a group from clients that do
 //! not, such as the C implementation, and from floods.

@@ -1,13 +1,13 @@
 //! Adaptive limit on the requests in flight, for a target delay.
 //!
-//! By Little's law the delay of a reply is the number of requests in flight divided by the rate
-//! of replies. The limit is therefore the rate times the target delay. The rate is the highest of
-//! the last [`WINDOWS`] windows, as in BBR. In a window without refusals the load may have been
-//! low, so it counts only if its rate exceeds the known one.
+//! By Little's law the delay of a reply is the number of requests in flight divided by the rate of
+//! replies. The limit is therefore the rate times the target delay. The rate is the highest of the
+//! last [`WINDOWS`] windows, as in BBR. In a window without refusals the load may have been low, so
+//! it counts only if its rate exceeds the known one.
 //!
 //! If the limit is too low, each window has a higher rate than the one before, and the limit rises.
-//! This requires a target above the minimum delay of a reply. If the group gets slower, its
-//! earlier rates are forgotten after [`WINDOWS`] windows.
+//! This requires a target above the minimum delay of a reply. If the group gets slower, its earlier
+//! rates are forgotten after [`WINDOWS`] windows.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Notices nodes that the gateway's multicast does not reach (protocol.md §7.15).
+//! Notices nodes that the gateway's multicast does not reach
+//! (docs/internals/protocol/networks.md#networks-without-multicast).
 //!
 //! The gateway has no key for requests, so it cannot probe. Instead each node reports how many of
 //! the gateway's packets have arrived by multicast.

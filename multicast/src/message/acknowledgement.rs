@@ -10,8 +10,8 @@ use crate::id::{LogIndex, Term};
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct AppendAck {
     /// Highest log index for which the follower has accepted an Append in this term, which
-    /// protocol.md §1 calls verified(term). If the sender is the leader, this is the highest index
-    /// that it has persisted.
+    /// docs/reference/glossary.md calls verified(term). If the sender is the leader, this is the
+    /// highest index that it has persisted.
     pub matched: LogIndex,
     /// Highest applied index.
     pub applied: LogIndex,
@@ -54,11 +54,11 @@ pub struct AppendAck {
     /// Mean time for which entries have lately waited for the sender's disk, in microseconds. Only
     /// the reply to a Heartbeat carries it.
     pub disk_wait_us: u32,
-    /// Mean time for which entries have lately waited for the sender's service, in microseconds. Only
-    /// the reply to a Heartbeat carries it.
+    /// Mean time for which entries have lately waited for the sender's service, in microseconds.
+    /// Only the reply to a Heartbeat carries it.
     pub service_wait_us: u32,
-    /// Size of the sender's file system in bytes, for the default quota. Only a durable node's reply
-    /// to a Heartbeat carries it.
+    /// Size of the sender's file system in bytes, for the default quota. Only a durable node's
+    /// reply to a Heartbeat carries it.
     pub disk_size: Option<u64>,
     /// Confirms receipt of an Append that the leader sent to help this follower catch up. The value
     /// is that Append's last log index, or 0 if none has arrived since the previous

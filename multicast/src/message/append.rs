@@ -6,7 +6,7 @@ use crate::id::{LogIndex, Term};
 /// Length of an Append after the envelope and without its entries, in bytes.
 pub const APPEND_LEN: usize = 6 * 8 + 4;
 
-/// Fields of an Append before its entries (protocol.md §5.4).
+/// Fields of an Append before its entries (docs/internals/protocol/normal-case.md#append).
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct AppendHead {
     /// Index of the entry before the first one in this message.
@@ -55,8 +55,8 @@ impl AppendHead {
             entries_term: from.number()?,
             count: from.u32()?,
         };
-        // Otherwise the `raft` crate would treat an index outside the log as matching (protocol.md
-        // §11).
+        // Otherwise the `raft` crate would treat an index outside the log as matching
+        // (docs/internals/protocol/raft-crate.md).
         if (head.prev == 0) != (head.prev_term == 0) {
             return Err(MessageError::BadValue("previous term"));
         }

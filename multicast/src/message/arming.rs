@@ -1,4 +1,5 @@
-//! Messages between a leader and its aggregator: Arm, Armed and AggCommit (protocol.md §8).
+//! Messages between a leader and its aggregator: Arm, Armed and AggCommit
+//! (docs/internals/protocol/aggregator.md).
 
 use r2p2::Address;
 
@@ -36,8 +37,9 @@ pub struct ArmMember {
     /// Whether the member votes. The aggregator forwards the acknowledgements of learners without
     /// counting them.
     pub voter: bool,
-    /// The random id that the member drew when it started without data (protocol.md §7.5). If the
-    /// leader has not heard from the member, it is 0, and the aggregator ignores the member.
+    /// The random id that the member drew when it started without data
+    /// (docs/internals/protocol/restart.md). If the leader has not heard from the member, it is 0,
+    /// and the aggregator ignores the member.
     pub boot_id: u64,
     /// Source address of the member's internal messages. Without multicast, the aggregator also
     /// sends to this address.

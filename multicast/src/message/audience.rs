@@ -1,5 +1,5 @@
-//! Decides which messages use the aggregator's key (protocol.md §8). All other messages use the key
-//! of the members, which the aggregator does not have.
+//! Decides which messages use the aggregator's key (docs/internals/protocol/aggregator.md). All
+//! other messages use the key of the members, which the aggregator does not have.
 
 use r2p2::wire::{Extensions, Header, MessageType, Packet};
 

@@ -1,6 +1,7 @@
-//! Messages between nodes, as far as the aggregator reads or writes them (protocol.md §4, §8). They
-//! have fixed layouts in network byte order, with 64-bit terms and indexes. Crate `hovercraft-core`
-//! has the messages that only nodes read.
+//! Messages between nodes, as far as the aggregator reads or writes them
+//! (docs/internals/protocol/messages.md, docs/internals/protocol/aggregator.md). They have fixed
+//! layouts in network byte order, with 64-bit terms and indexes. Crate `hovercraft-core` has the
+//! messages that only nodes read.
 //!
 //! Every message is one R2P2 message of type RAFT_MSG and starts with an [`Envelope`]. An
 //! aggregator receives [`Arm`], the head of an Append ([`AppendHead`]) and [`AppendAck`], and sends
@@ -33,7 +34,7 @@ pub const VERSION: u8 = 9;
 pub const ENVELOPE_LEN: usize = 48;
 
 /// Exclusive upper bound on terms and indexes in messages. Arithmetic on smaller numbers cannot
-/// overflow (protocol.md §11).
+/// overflow (docs/internals/protocol/raft-crate.md).
 pub const NUMBER_MAX: u64 = 1 << 62;
 
 /// Numbers of the message kinds that the aggregator reads or writes.
@@ -59,10 +60,12 @@ pub struct Envelope {
     pub group: GroupId,
     /// Sender. Node 0 with incarnation 0 means an aggregator, which is not a member.
     pub from: MemberId,
-    /// Cluster of the sender, as far as it is known (protocol.md §3.4).
+    /// Cluster of the sender, as far as it is known
+    /// (docs/internals/protocol/clusters.md#cluster-id).
     pub cluster: ClusterId,
     /// Random number that the sender drew when it started without data; a durable node keeps it
-    /// across restarts. It distinguishes two processes with the same member id (protocol.md §7.5).
+    /// across restarts. It distinguishes two processes with the same member id
+    /// (docs/internals/protocol/restart.md).
     pub boot_id: u64,
     /// Raft term of the sender. In a vote request and its reply, it is the term of the election.
     /// The aggregator, a process that merges the followers' acknowledgements, sends [`Armed`] and

@@ -1,5 +1,5 @@
 //! The router distributes requests with policy *load-balanced* over servers that are not replicated
-//! (protocol.md §9).
+//! (docs/internals/protocol/flow-control.md).
 //!
 //! Clients send their requests to a [`Router`], which performs no I/O. It forwards each request to
 //! one worker, with the client's address in the extension *forwarded*. The worker answers the

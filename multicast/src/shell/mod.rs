@@ -472,7 +472,7 @@ enum Question {
 }
 
 /// Type number of the R2P2 header extension *admin*, which marks an admin request such as a status
-/// query (protocol.md §3.3).
+/// query (docs/internals/protocol/sessions.md).
 const ADMIN: u8 = 7;
 
 impl Question {

@@ -1,11 +1,11 @@
 //! The clients of the admin protocol: the commands of an [`operator`], and the [`start`] of a node.
 //!
-//! `hovercraft-core` defines that protocol and answers it. Like that crate, this one performs
-//! no I/O and reads no clock. The runtime drives it over sockets, and the simulator in virtual time.
+//! `hovercraft-core` defines that protocol and answers it. Like that crate, this one performs no
+//! I/O and reads no clock. The runtime drives it over sockets, and the simulator in virtual time.
 //!
 //! No request executes this code, so it needs no optimization. But generic code, and the body of an
-//! `async fn`, are compiled in each crate that uses them, with the optimization of that crate. So the
-//! drivers are trait objects here, and large asynchronous functions return a [`BoxFuture`].
+//! `async fn`, are compiled in each crate that uses them, with the optimization of that crate. So
+//! the drivers are trait objects here, and large asynchronous functions return a [`BoxFuture`].
 
 #![forbid(unsafe_code)]
 

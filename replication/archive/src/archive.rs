@@ -69,10 +69,12 @@ impl Archive {
         &self.unreadable
     }
 
-    /// Deletes the files that no recovery to `cutoff` or later needs. The caller holds the directory's lock.
+    /// Deletes the files that no recovery to `cutoff` or later needs. The caller holds the
+    /// directory's lock.
     ///
-    /// The newest base of a cluster stays until `current`, the cluster that is being backed up, has a base
-    /// from before `cutoff`. An idle cluster writes no files, so their age does not tell when it ended.
+    /// The newest base of a cluster stays until `current`, the cluster that is being backed up, has
+    /// a base from before `cutoff`. An idle cluster writes no files, so their age does not tell
+    /// when it ended.
     ///
     /// # Errors
     /// A file cannot be deleted.

@@ -37,8 +37,8 @@ pub struct Range {
     pub until: Option<UnixTime>,
 }
 
-/// The bases and segments of one cluster. Log indexes are comparable only within a history, because a
-/// restored or recovered cluster reuses them.
+/// The bases and segments of one cluster. Log indexes are comparable only within a history, because
+/// a restored or recovered cluster reuses them.
 #[derive(Debug)]
 pub struct History {
     files: Files,
@@ -47,7 +47,8 @@ pub struct History {
     directory: PathBuf,
     /// Sorted by index.
     bases: Vec<Backup>,
-    /// Sorted by first index. They may overlap, for example if the copies of two archivers were merged.
+    /// Sorted by first index. They may overlap, for example if the copies of two archivers were
+    /// merged.
     segments: Vec<SegmentFile>,
 }
 
@@ -119,8 +120,8 @@ impl History {
             return Ok(base);
         }
 
-        // After a gap, the archiver fetches entries while it takes the base. Only the replay can tell
-        // whether a base among them precedes a time.
+        // After a gap, the archiver fetches entries while it takes the base. Only the replay can
+        // tell whether a base among them precedes a time.
         let within = self.bases.iter().find(|base| candidates.contains(&base.info.index));
         within.ok_or_else(|| reached.map_or(ArchiveError::NoBase, |reached| self.gap_after(reached)))
     }
@@ -226,7 +227,8 @@ impl History {
         self.time_of_segment_end(self.last_segment()?.last)
     }
 
-    /// Makes the names of the listed files durable. A killed archiver may have renamed one without a sync.
+    /// Makes the names of the listed files durable. A killed archiver may have renamed one without
+    /// a sync.
     pub(crate) fn sync_names(&self) -> Result<(), StorageError> {
         let directories = [parent(&self.directory), &self.directory];
         let mut existing = directories.into_iter().filter(|directory| self.files.kind(directory).is_some());
@@ -250,7 +252,8 @@ impl History {
     fn locate(&self, time: UnixTime) -> Result<RangeInclusive<LogIndex>, ArchiveError> {
         let mut headers = self.headers().map(|(_, header)| header);
         let Some(found) = headers.find(|header| header.last_time() > time) else {
-            // The archiver may have been dead since its last entry, so nothing is known about later times.
+            // The archiver may have been dead since its last entry, so nothing is known about later
+            // times.
             let last = self.last();
             return match self.time_of_segment_end(last) {
                 Some(end) if end == time => Ok(last..=last),

@@ -19,7 +19,8 @@ use hovercraft_core::{Instant, LogIndex, Membership, Settings, Skip, UnixTime};
 use crate::segment::Segment;
 use crate::{ArchiveError, History, Target, Verifier};
 
-/// Number of entries that the service sees ahead, so that it can pipeline them or prefetch their rows.
+/// Number of entries that the service sees ahead, so that it can pipeline them or prefetch their
+/// rows.
 const LOOK_AHEAD: usize = 64;
 /// Bytes of changes to tables after which they move from memory to the disk.
 const CHECKPOINT_BYTES: u64 = 32 << 20;
@@ -60,7 +61,8 @@ impl Observer for () {}
 pub struct Replay {
     applier: Applier,
     versions: Versions,
-    /// The index, term and membership of the last executed entry. Other fields are those of the base.
+    /// The index, term and membership of the last executed entry. Other fields are those of the
+    /// base.
     meta: SnapshotMeta,
     clock: LogClock,
     /// The file from which the last executed entry came.
@@ -72,8 +74,8 @@ pub struct Replay {
 }
 
 impl Replay {
-    /// Loads `backup`, read from the file `path`, into a new `applier`. Without `tables`, all tables
-    /// stay in memory.
+    /// Loads `backup`, read from the file `path`, into a new `applier`. Without `tables`, all
+    /// tables stay in memory.
     ///
     /// # Errors
     /// The backup is damaged, or this build cannot load it.
@@ -190,7 +192,8 @@ impl Replay {
             }
         }
 
-        // Until the cluster's clock is set, only the oldest base shows that the cluster existed at a time.
+        // Until the cluster's clock is set, only the oldest base shows that the cluster existed at
+        // a time.
         if let Target::Time(time) = target
             && self.time().is_none()
             && history.ranges().first().and_then(|range| range.from).is_none_or(|from| time < from)

@@ -54,7 +54,8 @@ pub(crate) struct Header {
     pub(crate) previous_term: Term,
     /// Time of the first entry. Times never decrease within a segment.
     ///
-    /// The times in headers only guide a search. A replay decides by the clock in the replicated state.
+    /// The times in headers only guide a search. A replay decides by the clock in the replicated
+    /// state.
     #[prost(uint64, tag = "5")]
     pub(crate) first_time_ns: u64,
     /// The clock after the last entry.
@@ -69,8 +70,8 @@ pub(crate) struct Header {
     /// The client keys that were revoked when the segment was written.
     #[prost(fixed32, repeated, tag = "9")]
     pub(crate) revoked: Vec<u32>,
-    /// The times of the entries before this index may be too late. The archiver fetched them without
-    /// knowing the clock's offset at the time, which grows whenever the cluster is down.
+    /// The times of the entries before this index may be too late. The archiver fetched them
+    /// without knowing the clock's offset at the time, which grows whenever the cluster is down.
     #[prost(uint64, tag = "10")]
     pub(crate) exact_from: LogIndex,
 }
@@ -84,7 +85,8 @@ impl Header {
         self.clock.now()
     }
 
-    /// Returns `Less` if all entries precede `times`, `Greater` if all follow them, and else `Equal`.
+    /// Returns `Less` if all entries precede `times`, `Greater` if all follow them, and else
+    /// `Equal`.
     pub(crate) fn compare_with(&self, times: &RangeInclusive<UnixTime>) -> Ordering {
         if self.last_time() < *times.start() {
             Ordering::Less

@@ -27,8 +27,8 @@ pub struct Staging {
 }
 
 impl Staging {
-    /// Prepares a new backup in `destination`, whose lock the caller holds. It resumes a snapshot that
-    /// an earlier process has partly received.
+    /// Prepares a new backup in `destination`, whose lock the caller holds. It resumes a snapshot
+    /// that an earlier process has partly received.
     ///
     /// # Errors
     /// The directory cannot be created or cleared.
@@ -55,8 +55,9 @@ impl Staging {
         &mut self.store
     }
 
-    /// Labels the stored snapshot `info` as written at `now`, signs it, and moves it to the destination.
-    /// It replaces any copy of the same snapshot, which an archiver only takes again if that is unusable.
+    /// Labels the stored snapshot `info` as written at `now`, signs it, and moves it to the
+    /// destination. It replaces any copy of the same snapshot, which an archiver only takes again
+    /// if that is unusable.
     ///
     /// # Errors
     /// A file cannot be written or signed.
@@ -83,8 +84,9 @@ impl Staging {
     /// Like [`publish`](Self::publish), for a base of an archive.
     ///
     /// # Errors
-    /// Also if the snapshot is the one that a cluster was restored from. It has only half of the new
-    /// cluster's id, so no entries would follow it, and pruning would take it for the current cluster.
+    /// Also if the snapshot is the one that a cluster was restored from. It has only half of the
+    /// new cluster's id, so no entries would follow it, and pruning would take it for the current
+    /// cluster.
     pub fn publish_base(
         mut self,
         info: &SnapshotInfo,

@@ -1,4 +1,5 @@
-//! Tests of archives that are written by hand. The simulator and the system tests cover the archiver.
+//! Tests of archives that are written by hand. The simulator and the system tests cover the
+//! archiver.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -56,8 +56,8 @@ pub struct ClientOptions {
     pub packet_max: usize,
     /// Replication mode of the group. It determines where the client first sends a request.
     pub mode: Mode,
-    /// Whether reads may skip the log, so that they sync no disk and spread over the nodes.
-    /// It has no effect in the modes `raft` and `unreplicated`.
+    /// Whether reads may skip the log, so that they sync no disk and spread over the nodes. It has
+    /// no effect in the modes `raft` and `unreplicated`.
     pub direct_reads: bool,
     /// Whether operations that are queued at the same time are batched into one request (a bundle).
     /// Set `false` only to measure the protocol of the HovercRaft paper.
@@ -65,7 +65,8 @@ pub struct ClientOptions {
     /// The client traces one in every `trace_one_in` operations, or none if this is 0. Use the same
     /// value as the nodes.
     pub trace_one_in: u64,
-    /// Time after which a call without a reply fails. It includes all waiting and all retransmissions.
+    /// Time after which a call without a reply fails. It includes all waiting and all
+    /// retransmissions.
     pub timeout: Duration,
     /// Maximum number of operations in flight. The client queues up to the same number again before
     /// `submit` fails with [`QueueFull`](hovercraft_core::client::CallErrorKind::QueueFull).
@@ -122,10 +123,12 @@ pub enum Frontend {
 }
 
 impl ClientOptions {
-    /// Makes the client authenticate with the key in `path` instead of the configuration's `key_file`.
+    /// Makes the client authenticate with the key in `path` instead of the configuration's
+    /// `key_file`.
     ///
-    /// A process that embeds a node uses this to give its users a client key, because the node's key is
-    /// also the operator's. The file is read when the client connects, and again when it is replaced.
+    /// A process that embeds a node uses this to give its users a client key, because the node's
+    /// key is also the operator's. The file is read when the client connects, and again when it is
+    /// replaced.
     #[must_use]
     pub fn with_key_file(self, path: impl Into<PathBuf>) -> Self {
         Self { keys: KeySource::File(path.into()), ..self }
@@ -134,7 +137,8 @@ impl ClientOptions {
     /// Returns the provider of the client's datapath, ready to open one.
     ///
     /// # Errors
-    /// If the datapath is unknown or cannot attach, or if an unauthenticated client would bypass the kernel.
+    /// If the datapath is unknown or cannot attach, or if an unauthenticated client would bypass
+    /// the kernel.
     #[doc(hidden)]
     pub fn attach_datapath(&self) -> Result<Provider, SetupError> {
         let provider = Provider::named(&self.datapath)?;
@@ -148,7 +152,8 @@ impl ClientOptions {
         datapath::attach(provider, || self.network_interface.clone(), &[])
     }
 
-    /// Replaces a datapath that bypasses the kernel by `auto`, for a client that may run beside a node.
+    /// Replaces a datapath that bypasses the kernel by `auto`, for a client that may run beside a
+    /// node.
     #[doc(hidden)]
     #[must_use]
     pub fn without_bypass(self) -> Self {
@@ -156,7 +161,8 @@ impl ClientOptions {
     }
 
     /// Returns a copy of these options for requesting reports from nodes. It raises `reply_max`,
-    /// because a report may be longer than the replies of the service, and never bypasses the kernel.
+    /// because a report may be longer than the replies of the service, and never bypasses the
+    /// kernel.
     #[doc(hidden)]
     pub fn for_reports(&self) -> Self {
         let reply_max = self.reply_max.max(hovercraft_core::log::settings::SETTINGS_LEN_MAX);
@@ -173,8 +179,8 @@ impl ClientOptions {
         Ok(Self { interface: if own == ClientHello::default() { self.interface.clone() } else { own }, ..self.clone() })
     }
 
-    /// Returns a client state machine without I/O, like the one inside `PipelinedClient`. It is
-    /// for programs that have their own sockets, such as a load generator.
+    /// Returns a client state machine without I/O, like the one inside `PipelinedClient`. It is for
+    /// programs that have their own sockets, such as a load generator.
     #[doc(hidden)]
     pub fn endpoint(&self, seed: u64) -> Endpoint {
         Endpoint::new(self.core(), self.contacts(), seed)

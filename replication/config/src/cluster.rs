@@ -57,8 +57,9 @@ section! {
     ///
     /// A configuration means the same whether it is [loaded](Self::load), [parsed](Self::parse), or
     /// deserialized as a part of an application's own settings. All three reject unknown keys, look
-    /// up host names (which can block for 12 s), and [validate](Self::validate) the result. Relative
-    /// paths start at the working directory. Serializing writes addresses in place of host names.
+    /// up host names (which can block for 12 s), and [validate](Self::validate) the result.
+    /// Relative paths start at the working directory. Serializing writes addresses in place of host
+    /// names.
     #[serde(try_from = "File")]
     pub struct ClusterConfig as config via Unchecked {
         /// Failures that an acknowledged write survives. With `memory`, a minority of the nodes may
@@ -76,16 +77,16 @@ section! {
         /// How one datagram reaches all nodes. `auto`: by multicast, and by copies to the nodes
         /// that multicast does not reach. `unicast`: only by copies.
         pub fan_out: FanOut = FanOut::default(), common true;
-        /// Network interface for multicast and for kernel bypass: `auto` for that of the route to the
-        /// nodes, `loopback`, the name of an interface, or its IP address.
+        /// Network interface for multicast and for kernel bypass: `auto` for that of the route to
+        /// the nodes, `loopback`, the name of an interface, or its IP address.
         pub interface: String = "auto".to_owned(), common true;
         /// Multicast address to which clients send requests. Give each cluster its own, to save the
         /// nodes the work of ignoring other clusters.
         pub request_group: Address = LocalPorts::default().request_group(), common true;
         /// Multicast address to which nodes send messages for all nodes.
         pub peer_group: Address = LocalPorts::default().peer_group(), common true;
-        /// Number of the group. Nodes, commands and clients with sessions check it, so that groups that
-        /// share addresses never mix.
+        /// Number of the group. Nodes, commands and clients with sessions check it, so that groups
+        /// that share addresses never mix.
         pub group: u32 = 1, range 0..=u32::MAX;
         /// TTL of multicast datagrams: the number of networks that they may cross, including the
         /// local one.
@@ -105,9 +106,10 @@ section! {
         /// state into partitions for parallel execution. They start when needed. Default: the
         /// number of cores minus 2, but at least 2; on a single core, 1.
         pub workers: Option<usize> = None, range 0..=1024, see "../guide/parallel.md";
-        /// How this process sends and receives datagrams: `linux`, `portable`, `xdp`, or a name that the
-        /// program has registered. `auto` means `linux` where that works. `xdp` bypasses the kernel,
-        /// and applies only to nodes and network roles. Each process may have its own value.
+        /// How this process sends and receives datagrams: `linux`, `portable`, `xdp`, or a name
+        /// that the program has registered. `auto` means `linux` where that works. `xdp` bypasses
+        /// the kernel, and applies only to nodes and network roles. Each process may have its own
+        /// value.
         pub datapath: String = Provider::AUTO.to_owned(), see "platforms.md#datapaths";
         /// Longest time for which an idle thread polls for work before it blocks, in microseconds.
         /// The thread shortens this time by itself when polling finds nothing.
@@ -160,8 +162,8 @@ section! {
 #[serde(rename_all = "lowercase")]
 pub enum FanOut {
     /// Use IP multicast, so that the network delivers one datagram to all nodes. If multicast does
-    /// not reach a node, the other nodes and the clients send it unicast copies (protocol.md
-    /// §7.15).
+    /// not reach a node, the other nodes and the clients send it unicast copies
+    /// (docs/internals/protocol/networks.md#networks-without-multicast).
     #[default]
     Auto,
     /// The sender sends one copy to each node, for networks without multicast.
@@ -244,8 +246,8 @@ impl ClusterConfig {
 
     /// Reads and validates a file.
     ///
-    /// If the file has a top-level `[hovercraft]` table, that table is the configuration and the rest
-    /// is ignored. So an application can keep its own settings in the same file.
+    /// If the file has a top-level `[hovercraft]` table, that table is the configuration and the
+    /// rest is ignored. So an application can keep its own settings in the same file.
     ///
     /// # Errors
     /// The file cannot be read, another user can change it, or [`ClusterConfig::parse`] fails.
@@ -260,8 +262,8 @@ impl ClusterConfig {
         Self::parse(&text).map_err(in_file)
     }
 
-    /// Reads and validates a file, as [`load`](Self::load). Waits until the host name of `node` has a
-    /// usable address, because name servers follow a new container with a delay.
+    /// Reads and validates a file, as [`load`](Self::load). Waits until the host name of `node` has
+    /// a usable address, because name servers follow a new container with a delay.
     ///
     /// # Errors
     /// As for [`load`](Self::load), after `timeout` if the reason is a host name.
@@ -330,8 +332,8 @@ impl ClusterConfig {
         }
     }
 
-    /// Parses and validates TOML, or its top-level `[hovercraft]` table if it has one. Looks up host
-    /// names in addresses, for at most 12 s.
+    /// Parses and validates TOML, or its top-level `[hovercraft]` table if it has one. Looks up
+    /// host names in addresses, for at most 12 s.
     ///
     /// # Errors
     /// The first syntax error, unknown key or invalid value.
@@ -373,8 +375,8 @@ impl ClusterConfig {
     /// the common fields, and has the others only if they differ from their defaults.
     ///
     /// # Panics
-    /// If a path is not UTF-8, or a number exceeds the range of TOML.
-    /// [`ClusterConfig::validate`] rejects such numbers.
+    /// If a path is not UTF-8, or a number exceeds the range of TOML. [`ClusterConfig::validate`]
+    /// rejects such numbers.
     pub fn to_toml(&self) -> String {
         let value = |config: &Self| Value::try_from(config).expect("a valid configuration can be written as TOML");
         let (file, mut defaults) = (value(self), value(&Self::default()));
@@ -520,7 +522,8 @@ impl ClusterConfig {
 
     fn validate_datapath_key(&self, key: &'static str, name: &str) -> Result<(), Problem> {
         if !Provider::is_bypassing(name) {
-            // `auto` always exists. Resolving it would probe system calls, which the start does anyway.
+            // `auto` always exists. Resolving it would probe system calls, which the start does
+            // anyway.
             if name != Provider::AUTO {
                 Provider::named(name)?;
             }
@@ -864,8 +867,8 @@ impl ClusterConfig {
     /// capabilities before it starts any thread.
     ///
     /// # Errors
-    /// If the binary does not have this datapath, a privilege is missing, or the interface is unsuitable
-    /// or in use.
+    /// If the binary does not have this datapath, a privilege is missing, or the interface is
+    /// unsuitable or in use.
     pub fn attach_datapath(&self, node: NodeId) -> Result<Provider, SetupError> {
         let entry = self.entry(node);
         let own = entry.as_ref().map(|entry| entry.peers);
@@ -873,14 +876,15 @@ impl ClusterConfig {
         datapath::attach(Provider::named(&self.datapath)?, || self.interface_at(own), &advertised)
     }
 
-    /// Like [`attach_datapath`](Self::attach_datapath), for the process that advertises the address `own`.
+    /// Like [`attach_datapath`](Self::attach_datapath), for the process that advertises the address
+    /// `own`.
     #[doc(hidden)]
     pub fn attach_datapath_at(&self, own: Option<Address>) -> Result<Provider, SetupError> {
         datapath::attach(Provider::named(&self.datapath)?, || self.interface_at(own), &[])
     }
 
-    /// With `auto` the process's own address decides, because only datagrams for the addresses of the
-    /// interface bypass the kernel. Behind NAT no interface has it.
+    /// With `auto` the process's own address decides, because only datagrams for the addresses of
+    /// the interface bypass the kernel. Behind NAT no interface has it.
     fn interface_at(&self, own: Option<Address>) -> Interface {
         if self.interface == "auto"
             && let Some(own) = own.map(|own| Interface::Address(own.ip()))

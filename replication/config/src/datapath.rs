@@ -1,8 +1,8 @@
 //! The datapath that each kind of process gets from a configuration.
 //!
 //! Only one process can bypass the kernel on an interface, and it needs privileges. So a bypassing
-//! `datapath` applies only to nodes and network roles. A client needs `client.datapath` for it, and our
-//! own commands and internal clients never bypass the kernel.
+//! `datapath` applies only to nodes and network roles. A client needs `client.datapath` for it, and
+//! our own commands and internal clients never bypass the kernel.
 
 use std::net::IpAddr;
 
@@ -15,8 +15,8 @@ pub(crate) fn without_bypass(name: &str) -> &str {
     if Provider::is_bypassing(name) { Provider::AUTO } else { name }
 }
 
-/// Attaches `provider` to the interface if it bypasses the kernel. `advertised` has the addresses at which
-/// the process expects datagrams, as far as they are known.
+/// Attaches `provider` to the interface if it bypasses the kernel. `advertised` has the addresses
+/// at which the process expects datagrams, as far as they are known.
 pub(crate) fn attach(
     provider: Provider,
     interface: impl FnOnce() -> Interface,
@@ -83,7 +83,8 @@ mod tests {
         ClusterConfig::parse(text).unwrap()
     }
 
-    /// Registers the bypassing datapath `probe`. It never attaches, and its error is the interface's name.
+    /// Registers the bypassing datapath `probe`. It never attaches, and its error is the
+    /// interface's name.
     fn register_probe() {
         let attach = |interface: &str| Err(SetupError::system("attach")(io::Error::other(interface.to_owned())));
         Provider::bypassing("probe", attach).register();

@@ -314,7 +314,8 @@ pub(crate) enum Problem {
     },
 }
 
-/// Returns the end of the message of [`Problem::Value`]. It quotes the line of the file if that is known.
+/// Returns the end of the message of [`Problem::Value`]. It quotes the line of the file if that is
+/// known.
 fn detail(error: &toml::de::Error) -> String {
     if error.span().is_some() { format!("\n{error}") } else { format!(" {}", error.message()) }
 }

@@ -34,7 +34,8 @@ impl File {
 
     /// Checks that `schema` has every key of [`table`](Self::table).
     pub(crate) fn check_keys(&self, schema: &[Section]) -> Result<(), Problem> {
-        // If the table's name is misspelt, the application's own keys are unknown too, and would hide that.
+        // If the table's name is misspelt, the application's own keys are unknown too, and would
+        // hide that.
         if self.section().is_none()
             && let Some((name, _)) =
                 self.root.iter().find(|(name, value)| value.is_table() && unknown_fields::is_near(name, SECTION))
@@ -44,8 +45,8 @@ impl File {
         unknown_fields::check(self.table(), schema)
     }
 
-    /// Returns a warning for each key that is beside the `[hovercraft]` table and seems to belong in
-    /// it. A file that is only half converted would otherwise lose its nodes or its durability
+    /// Returns a warning for each key that is beside the `[hovercraft]` table and seems to belong
+    /// in it. A file that is only half converted would otherwise lose its nodes or its durability
     /// unnoticed. It is not an error, because the application may have a key of the same name.
     pub(crate) fn misplaced_keys(&self, schema: &[Section]) -> Vec<String> {
         let Some(section) = self.section() else { return Vec::new() };

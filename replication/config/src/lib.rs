@@ -18,9 +18,9 @@
 //! The crate also reads what that file refers to: [`keys`] and host [`names`]. It accepts only
 //! [`trusted`] files.
 //!
-//! No request executes this code, so the `release` profile does not optimize it. For the same reason,
-//! serde and toml are called only from functions that are not generic: those are compiled here, and not
-//! in the optimized crates that call them.
+//! No request executes this code, so the `release` profile does not optimize it. For the same
+//! reason, serde and toml are called only from functions that are not generic: those are compiled
+//! here, and not in the optimized crates that call them.
 
 pub mod bind;
 mod client_options;

@@ -19,8 +19,8 @@ pub struct NodeEntry {
     pub join: bool,
     /// Whether a node that joins stays a learner, which receives the whole log and never votes.
     pub learner: bool,
-    /// Log index at which the node has stopped because replaying its log gave different results.
-    /// If this is set, the node continues with the new results. It accepts only that one difference.
+    /// Log index at which the node has stopped because replaying its log gave different results. If
+    /// this is set, the node continues with the new results. It accepts only that one difference.
     pub accept_changed_replies: Option<LogIndex>,
     /// Local address to which the node binds its `requests` socket, if that differs from the
     /// advertised address. The node's other ports are shifted by the same offset. With port 0, the
@@ -30,8 +30,9 @@ pub struct NodeEntry {
     /// Address at which the node receives requests for itself alone, and from which it answers
     /// clients.
     pub requests: Address,
-    /// Address at which the node receives the requests that clients send to all nodes, if `fan_out
-    /// = "unicast"`. If no address is set, these requests arrive at the address `requests`.
+    /// Address at which the node receives the requests that clients send to all nodes, if
+    /// `fan_out = "unicast"`. If no address is set, these requests arrive at the address
+    /// `requests`.
     pub group_requests: Option<Address>,
     /// Address at which the node receives messages of other nodes, and from which it sends to them.
     pub peers: Address,
@@ -59,9 +60,9 @@ section! {
         pub(super) join: bool = false, common true;
         /// Makes a joining node a permanent learner, which has all data and no vote.
         pub(super) learner: bool = false;
-        /// Lets the node continue although replaying its log gives different replies than before. The
-        /// value is the entry that the node reported when it stopped. Any other difference still
-        /// stops it.
+        /// Lets the node continue although replaying its log gives different replies than before.
+        /// The value is the entry that the node reported when it stopped. Any other difference
+        /// still stops it.
         pub(super) accept_changed_replies: Option<LogIndex> = None, range 0..=1 << 62, see "../operations/upgrades.md#changed-replies";
         /// Unicast address at which the node receives the client requests that are sent only to it.
         /// The node also sends its replies from this address.

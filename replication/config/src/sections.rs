@@ -46,8 +46,9 @@ section! {
         /// Largest datagram, in bytes of UDP payload. Nodes send smaller ones if a path demands it.
         /// Default: 1472 between machines, 16384 on one machine.
         pub packet_max: Option<usize> = None, range 512..=DATAGRAM_MAX, see "../operations/networks.md#mtu";
-        /// Maximum number of replies that one node may have pending (B in protocol.md §5.3). More
-        /// than 32 are used only for bundled writes, and while commits take long.
+        /// Maximum number of replies that one node may have pending (B in
+        /// docs/internals/protocol/normal-case.md#order-and-replier). More than 32 are used only
+        /// for bundled writes, and while commits take long.
         pub replier_queue_max: usize = Limits::default().replier_queue_max, range 1..=1 << 20;
         /// Maximum size of the requests that a node has received and that its log does not contain
         /// yet, in bytes. At least `request_max`.
@@ -55,18 +56,20 @@ section! {
         /// Maximum number of log entries that a node keeps in memory for nodes that are behind.
         pub log_entries_max: usize = Retention::default().entries_max,
             range Limits::default().window_entries_max..=1 << 30;
-        /// Maximum size of the log that a node keeps in memory, in bytes. A node without a disk keeps up
-        /// to four times as much while another node receives a snapshot. See also `memory_bytes`.
+        /// Maximum size of the log that a node keeps in memory, in bytes. A node without a disk
+        /// keeps up to four times as much while another node receives a snapshot. See also
+        /// `memory_bytes`.
         pub log_bytes_max: usize = Retention::default().bytes_max, range Limits::default().window_bytes_max..=1 << 40;
         /// Growth of the log after which a durable node takes a snapshot, in bytes. An entry counts
-        /// as its request and 80 bytes. The log takes about twice this size on disk, plus up to three
-        /// segments of 64 MiB. A service with tables takes a checkpoint after 1/32 of it, and keeps
-        /// a quarter of it for nodes that are behind, but at least one segment. A node uses at most 1/8
-        /// of the size of its disk.
+        /// as its request and 80 bytes. The log takes about twice this size on disk, plus up to
+        /// three segments of 64 MiB. A service with tables takes a checkpoint after 1/32 of it, and
+        /// keeps a quarter of it for nodes that are behind, but at least one segment. A node uses
+        /// at most 1/8 of the size of its disk.
         pub snapshot_bytes: usize = SnapshotLimits::default().after_bytes, range 1 << 10..=1 << 40, common true;
-        /// Memory of a durable node in bytes, apart from the service's own fields. It sizes the cache
-        /// of the tables, and caps their changes, the log and the queues in memory. The other defaults
-        /// fit into 256 MiB. Default: 512 MiB, or the limit of the container if that is lower.
+        /// Memory of a durable node in bytes, apart from the service's own fields. It sizes the
+        /// cache of the tables, and caps their changes, the log and the queues in memory. The other
+        /// defaults fit into 256 MiB. Default: 512 MiB, or the limit of the container if that is
+        /// lower.
         pub memory_bytes: Option<usize> = None, range MEMORY_MIN..=1 << 44, see "../guide/tables.md#memory";
         /// Maximum number of client sessions. Opening another one ends the least recently used.
         pub sessions_max: usize = SessionLimits::default().sessions_max, range 1..=1 << 24;
@@ -116,7 +119,8 @@ impl LimitsSection {
     }
 
     /// The bytes of which the caches and queues of a durable node are fractions, which add up to
-    /// half of it. This is the node's memory, unless the replicated state needs more than the other half.
+    /// half of it. This is the node's memory, unless the replicated state needs more than the other
+    /// half.
     fn share_base(&self) -> usize {
         let replicated = replicated_bytes(self.sessions_max, self.reply_cache_bytes_max, self.reply_max);
         let memory = self.memory();
@@ -178,10 +182,11 @@ section! {
         /// `acknowledged_within_ms`.
         pub tick_ms: u64 = millis(Timing::default().tick),
             range 1..=(timing.acknowledged_within_ms / Timing::HEARTBEAT_TICKS as u64).clamp(1, 10_000);
-        /// Longest silence of a healthy node, in milliseconds (R in protocol.md §5.3). The leader
-        /// chooses only repliers that have acknowledged within this time. Raise it for distant or
-        /// stalling nodes; the leader and a router then also wait longer before they give up on a
-        /// node or on a request. At least 2 ticks.
+        /// Longest silence of a healthy node, in milliseconds (R in
+        /// docs/internals/protocol/normal-case.md#order-and-replier). The leader chooses only
+        /// repliers that have acknowledged within this time. Raise it for distant or stalling
+        /// nodes; the leader and a router then also wait longer before they give up on a node or on
+        /// a request. At least 2 ticks.
         pub acknowledged_within_ms: u64 = millis(Timing::default().fresh),
             range timing.tick_ms.saturating_mul(Timing::HEARTBEAT_TICKS as u64)..=HOUR_MS;
         /// Time after which a leader whose disk or service hangs transfers leadership, in
@@ -237,7 +242,7 @@ fn millis(duration: Duration) -> u64 {
 }
 
 section! {
-    /// The aggregator of mode `hovercraft++` (protocol.md §8).
+    /// The aggregator of mode `hovercraft++` (docs/internals/protocol/aggregator.md).
     #[derive(Copy, Eq)]
     pub struct AggregatorSection as _aggregator {
         /// Address at which the aggregator receives, and from which it sends.
@@ -251,7 +256,7 @@ section! {
 }
 
 section! {
-    /// The gateway, which limits the load on the group (protocol.md §9).
+    /// The gateway, which limits the load on the group (docs/internals/protocol/flow-control.md).
     ///
     /// If the configuration has this section, clients send their requests to the gateway.
     #[derive(Copy, Eq)]
@@ -273,7 +278,8 @@ section! {
 }
 
 section! {
-    /// The router, which balances load over independent servers (protocol.md §9).
+    /// The router, which balances load over independent servers
+    /// (docs/internals/protocol/flow-control.md).
     ///
     /// Its workers are the nodes, each of which works alone in mode `unreplicated`, or plain R2P2
     /// servers.
@@ -307,8 +313,8 @@ section! {
         pub operation_timeout_ms: u64 = 10_000, range 1..=HOUR_MS;
         /// Lets reads skip the log. With `false` each has an entry, as in the paper.
         pub direct_reads: bool = true, see "../operations/overload.md#direct-reads";
-        /// Datapath of client applications and of `bench`. Default: the same as `datapath`, but `auto`
-        /// in place of `xdp`.
+        /// Datapath of client applications and of `bench`. Default: the same as `datapath`, but
+        /// `auto` in place of `xdp`.
         pub datapath: Option<String> = None, see "../operations/kernel-bypass.md#clients";
     }
 }

@@ -1,4 +1,5 @@
-//! The control plane: starts nodes and network roles, serves their metrics, and administers a cluster.
+//! The control plane: starts nodes and network roles, serves their metrics, and administers a
+//! cluster.
 //!
 //! `hovercraft-runtime` has the threads that requests pass through. This crate prepares those
 //! threads and observes them from outside. No request executes it, so the `release` profile does

@@ -1,9 +1,9 @@
 //! The decisions of a restore: which backup it takes, and how a new group continues from it.
 //!
 //! Log indexes are comparable only within one timeline, the part of a log that one cluster has
-//! written (protocol.md §3.7). A cluster that was restored, recovered or started empty is another
-//! cluster, and continues from another index. Its more recent backup may even be the worthless one.
-//! So [`latest`] chooses only within one timeline.
+//! written (docs/internals/protocol/clusters.md#timelines). A cluster that was restored, recovered
+//! or started empty is another cluster, and continues from another index. Its more recent backup
+//! may even be the worthless one. So [`latest`] chooses only within one timeline.
 
 use bytes::Bytes;
 use hovercraft_multicast::message::NUMBER_MAX;

@@ -31,8 +31,8 @@ pub enum StaleStore {
         /// Sequence number of the last WAL batch that the node had stored, as `by` remembers it.
         stored: u64,
     },
-    /// The group has admitted the node again with another directory, for example because its machine
-    /// booted once without its volume.
+    /// The group has admitted the node again with another directory, for example because its
+    /// machine booted once without its volume.
     Superseded {
         /// The member that has reported this.
         by: NodeId,
@@ -93,14 +93,14 @@ pub struct NodeConfig {
     /// Identity of this node.
     pub me: MemberId,
     /// Random number that identifies this process, or the node's store if it has one. Peers use it
-    /// to distinguish two processes with the same member id (protocol.md §7.5).
+    /// to distinguish two processes with the same member id (docs/internals/protocol/restart.md).
     pub boot_id: u64,
     /// The first membership of the group, or the membership that a joining node has received. A
     /// membership in the log takes precedence.
     pub membership: Membership,
     /// Addresses at which peers and clients reach this node, if the driver knows them. They take
-    /// precedence over the addresses in the membership, and the group adopts them (protocol.md
-    /// §7.14).
+    /// precedence over the addresses in the membership, and the group adopts them
+    /// (docs/internals/protocol/networks.md#members-that-move).
     pub addresses: Option<Addresses>,
     /// How requests are replicated.
     pub mode: Mode,
@@ -139,8 +139,8 @@ pub struct NodeConfig {
     /// ([`Node::stale_store`](crate::Node::stale_store)).
     pub stale_store: Option<StaleStore>,
     /// Number that distinguishes this executable from others with the same version of the service.
-    /// It decides whether a difference between replicas is blamed on an upgrade (protocol.md
-    /// §7.13).
+    /// It decides whether a difference between replicas is blamed on an upgrade
+    /// (docs/internals/protocol/divergence.md#replicas-that-differ).
     pub build: u64,
     /// Operator override that lets a restarted node continue although replaying its log gives a
     /// different state hash than a quorum had confirmed. Set it to the log index in the
@@ -166,7 +166,7 @@ pub struct NodeConfig {
     pub replier_choice: ReplierChoice,
     /// Addresses of gateways and routers. The node treats a forwarded packet as sent by the client
     /// that it names, and reports to the forwarder which requests are answered or refused
-    /// (protocol.md §9).
+    /// (docs/internals/protocol/flow-control.md).
     pub forwarders: Vec<Address>,
     /// Whether this node registers with the routers (load balancers) in `forwarders`, so that they
     /// send client requests to it. Requires [`Mode::Unreplicated`].
@@ -181,8 +181,9 @@ pub struct NodeConfig {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Timing {
     /// Length of one Raft tick. The leader sends a heartbeat every [`Timing::HEARTBEAT_TICKS`]
-    /// ticks. A follower suspects its leader after 7 to 80 silent ticks (protocol.md §7.3). Without
-    /// a leader it starts an election after 20 to 40 ticks: see [`Timing::ELECTION_TICKS`].
+    /// ticks. A follower suspects its leader after 7 to 80 silent ticks
+    /// (docs/internals/protocol/elections.md#leader-dies). Without a leader it starts an election
+    /// after 20 to 40 ticks: see [`Timing::ELECTION_TICKS`].
     pub tick: Duration,
     /// Time after a node's last acknowledgement for which the leader treats that node as responsive
     /// (the protocol's parameter R). After that, the leader stops choosing the node to reply to
@@ -210,7 +211,7 @@ pub struct Timing {
     /// Maximum age of a request that the leader still appends to the log. Nodes keep requests that
     /// have no log entry for longer than this, by more than two client retransmission timeouts.
     /// Without that margin, followers could drop a request's body while the request is still queued
-    /// at the leader (§7.1).
+    /// at the leader (docs/internals/protocol/loss.md#missing-body).
     pub order_age_max: Duration,
     /// Maximum time before a follower reports its applied index, if no acknowledgement that would
     /// carry it is pending.
@@ -227,12 +228,13 @@ pub struct Timing {
     /// term).
     pub arm_retry_max: Duration,
     /// Minimum pause between two passes in which a durable node checks its stored data for damage
-    /// (§7.5). It also sets the speed of a pass: 256 KiB are read per `scrub_pause / 50`.
+    /// (docs/internals/protocol/restart.md). It also sets the speed of a pass: 256 KiB are read per
+    /// `scrub_pause / 50`.
     pub scrub_pause: Duration,
     /// Limit on how much of a leaderless period counts towards the expiry of client sessions
-    /// (§3.3). A new leader advances the log's clock by the time since the last heartbeat, but at
-    /// most by this much. Without the limit, sessions would expire during an outage, when clients
-    /// cannot renew them.
+    /// (docs/internals/protocol/sessions.md). A new leader advances the log's clock by the time
+    /// since the last heartbeat, but at most by this much. Without the limit, sessions would expire
+    /// during an outage, when clients cannot renew them.
     pub leaderless_max: Duration,
 }
 
@@ -274,7 +276,8 @@ impl Default for Timing {
     }
 }
 
-/// Limits on taking, keeping and transferring snapshots (protocol.md §7.4).
+/// Limits on taking, keeping and transferring snapshots
+/// (docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct SnapshotLimits {
     /// Number of bytes that a durable node writes to its log between two snapshots. The log
@@ -318,8 +321,9 @@ impl SnapshotLimits {
     const CHECKPOINT_RATIOS: (usize, u64) = (32, 128);
 
     /// Returns a copy of these snapshot limits for use with checkpoints, which save only the
-    /// changes to the service's on-disk tables (protocol.md §7.18). The copy has lower thresholds
-    /// `after_bytes` and `after_entries`, so checkpoints are due more often than snapshots.
+    /// changes to the service's on-disk tables (docs/internals/protocol/snapshots.md#tables). The
+    /// copy has lower thresholds `after_bytes` and `after_entries`, so checkpoints are due more
+    /// often than snapshots.
     pub(crate) fn for_checkpoints(self) -> Self {
         let (bytes, entries) = Self::CHECKPOINT_RATIOS;
         Self {
@@ -386,8 +390,8 @@ pub struct Limits {
     /// Maximum total size in bytes of the bodies of the entries that are ordered but not applied
     /// yet.
     pub window_bytes_max: usize,
-    /// Bytes of unexecuted entries at which a follower accepts no more requests, if that is less than
-    /// it may keep in memory.
+    /// Bytes of unexecuted entries at which a follower accepts no more requests, if that is less
+    /// than it may keep in memory.
     pub backlog_bytes_max: usize,
     /// The parameter W: maximum number of entries by which a follower may lag the leader's last
     /// index and still count as in step (receiving the shared Append).
@@ -477,7 +481,8 @@ impl Limits {
     /// Returns these limits, lowered so that no load fills a disk of this size (tables.md, "Disk").
     #[must_use]
     pub fn within_disk(mut self, disk: DiskSpace) -> Self {
-        // While execution waits for a checkpoint, these two stop the WAL of a leader and of a follower.
+        // While execution waits for a checkpoint, these two stop the WAL of a leader and of a
+        // follower.
         let backlog_max = disk.backlog_max().max(self.queue_bytes_min() as u64);
         self.window_bytes_max = at_most(self.window_bytes_max, backlog_max);
         self.backlog_bytes_max = at_most(self.backlog_bytes_max, backlog_max);

@@ -1,5 +1,7 @@
 //! The parts that all bulk flows between nodes share: catching up, fetching bodies, and copying
-//! snapshots (protocol.md §7.1, §7.2, §7.4).
+//! snapshots (docs/internals/protocol/loss.md#missing-body,
+//! docs/internals/protocol/loss.md#lost-or-reordered-append,
+//! docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins).
 //!
 //! A [`Flow`] limits the bytes in flight with the controller of [`r2p2::congestion`]. A
 //! [`RoundTrip`] says how long to wait for a reply.

@@ -6,8 +6,8 @@
 //! [`Node`] is a member of a group, [`applier::Applier`] executes the log, and [`client::Endpoint`]
 //! is a client. Each takes datagrams, events and the time as arguments, and returns what the driver
 //! must do. There are two drivers: the `hovercraft-runtime` crate, and the simulator. The commands
-//! of operators and the start of a node are in `hovercraft-admin`. Services use the
-//! `hovercraft` crate instead of this one.
+//! of operators and the start of a node are in `hovercraft-admin`. Services use the `hovercraft`
+//! crate instead of this one.
 //!
 //! The modules have an order, and each imports only earlier ones. `.ci/layers` lists and checks it.
 

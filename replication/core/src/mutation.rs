@@ -4,8 +4,9 @@
 //! nothing of this module is compiled.
 //!
 //! A mutation switches one condition of the real code, where `mutated!(Name)` asks whether it is
-//! active. It proves that one checker can fail. Each thread has its own active mutation, so simulations in several threads
-//! do not affect each other. `cargo lab-mutations sim mutants` runs the swarm with each.
+//! active. It proves that one checker can fail. Each thread has its own active mutation, so
+//! simulations in several threads do not affect each other. `cargo lab-mutations sim mutants` runs
+//! the swarm with each.
 
 use std::cell::Cell;
 use std::fmt;
@@ -50,197 +51,197 @@ macro_rules! mutations {
 
 mutations! {
     // Elections.
-    PreVoteIgnored "pre-vote-ignored" "§7.7"
+    PreVoteIgnored "pre-vote-ignored" "docs/internals/protocol/elections.md#partition-pause-asymmetric-loss"
         "A node starts an election without asking for pre-votes";
     // Congestion control.
-    SentNotExecuted "sent-not-executed" "§9"
+    SentNotExecuted "sent-not-executed" "docs/internals/protocol/flow-control.md"
         "An operation that was sent and given up ends as not executed";
-    RepliesMixed "replies-mixed" "§3.2"
+    RepliesMixed "replies-mixed" "docs/internals/protocol/wire.md#multi-packet-messages"
         "A long reply has no digest, so the packets of two replies are joined";
     // Membership.
-    TwoChangesAtOnce "two-changes-at-once" "§7.6"
+    TwoChangesAtOnce "two-changes-at-once" "docs/internals/protocol/membership.md#membership"
         "The leader proposes a membership before the previous one is committed";
-    ChangeBeforeOwnEntry "change-before-own-entry" "§7.6"
+    ChangeBeforeOwnEntry "change-before-own-entry" "docs/internals/protocol/membership.md#membership"
         "The leader proposes a membership before it has committed an entry of its own term";
-    EarlyCommitByLearner "early-commit-by-learner" "§5.6"
+    EarlyCommitByLearner "early-commit-by-learner" "docs/internals/protocol/normal-case.md#commit"
         "A learner commits the entries that it and the leader hold";
-    ReplacedNotAwaited "replaced-not-awaited" "§7.6"
+    ReplacedNotAwaited "replaced-not-awaited" "docs/internals/protocol/membership.md#membership"
         "The membership does not say that a removed node is about to join again";
-    WaitForgetsAwaited "wait-forgets-awaited" "§7.6"
+    WaitForgetsAwaited "wait-forgets-awaited" "docs/internals/protocol/membership.md#membership"
         "`cluster wait` returns between the removal of an old incarnation and the addition of the new one";
-    StoppingNodeCounted "stopping-node-counted" "§7.6"
+    StoppingNodeCounted "stopping-node-counted" "docs/internals/protocol/membership.md#membership"
         "`cluster can-stop` counts the vote of the node that is to stop";
-    PreconditionIgnored "precondition-ignored" "§7.10"
+    PreconditionIgnored "precondition-ignored" "docs/internals/protocol/membership.md#clients-and-a-group-that-changes"
         "A node obeys a late command, although its cluster has changed since the command was sent";
-    BackupOfAnySnapshot "backup-of-any-snapshot" "§7.10"
+    BackupOfAnySnapshot "backup-of-any-snapshot" "docs/internals/protocol/membership.md#clients-and-a-group-that-changes"
         "A backup copies the newest snapshot of the leader, however old it is";
-    ArchiveOfUnexecuted "archive-of-unexecuted" "§7.21"
+    ArchiveOfUnexecuted "archive-of-unexecuted" "docs/internals/protocol/archive.md#archive-and-replay"
         "A node gives an archiver entries that it has not executed, and that may be replaced or skipped";
-    EarlierIncarnationAnswered "earlier-incarnation-answered" "§7.5"
+    EarlierIncarnationAnswered "earlier-incarnation-answered" "docs/internals/protocol/restart.md"
         "A node that has rejoined answers the requests that were assigned to its earlier incarnation";
-    StaleStoreAccepted "stale-store-accepted" "§7.5"
+    StaleStoreAccepted "stale-store-accepted" "docs/internals/protocol/restart.md"
         "The members accept a process that continues from a stale store";
-    PeerHelloAckBeforeDisk "peer-hello-ack-before-disk" "§7.5"
+    PeerHelloAckBeforeDisk "peer-hello-ack-before-disk" "docs/internals/protocol/restart.md"
         "A node accepts a process before it has stored the start of that process";
-    OtherClusterHeard "other-cluster-heard" "§3.4" "A node accepts messages of another cluster";
+    OtherClusterHeard "other-cluster-heard" "docs/internals/protocol/clusters.md#cluster-id" "A node accepts messages of another cluster";
     // The start of a node.
-    AnyIdentityTaken "any-identity-taken" "§7.5"
+    AnyIdentityTaken "any-identity-taken" "docs/internals/protocol/restart.md"
         "A node without data takes an identity that the membership reserves for another process";
-    BackupsOrderedByIndex "backups-ordered-by-index" "§3.7"
+    BackupsOrderedByIndex "backups-ordered-by-index" "docs/internals/protocol/clusters.md#timelines"
         "A restore takes the backup with the highest index, whichever timeline it belongs to";
-    RecoveryKeepsCluster "recovery-keeps-cluster" "§3.4" "A node that continues alone keeps the id of its cluster";
-    SessionCarriedOver "session-carried-over" "§3.4"
+    RecoveryKeepsCluster "recovery-keeps-cluster" "docs/internals/protocol/clusters.md#cluster-id" "A node that continues alone keeps the id of its cluster";
+    SessionCarriedOver "session-carried-over" "docs/internals/protocol/clusters.md#cluster-id"
         "A client sends the operations of its old session to the cluster that has replaced its own";
-    RestoreOverwrites "restore-overwrites" "§3.7" "A restore writes into a directory that has the data of a node";
+    RestoreOverwrites "restore-overwrites" "docs/internals/protocol/clusters.md#timelines" "A restore writes into a directory that has the data of a node";
     // Durability.
-    VoteNotPersisted "vote-not-persisted" "§6.1" "A restarted node has forgotten its vote";
-    PromiseBeforeDisk "promise-before-disk" "§6.1"
+    VoteNotPersisted "vote-not-persisted" "docs/internals/protocol/invariants.md#rafts-guarantees" "A restarted node has forgotten its vote";
+    PromiseBeforeDisk "promise-before-disk" "docs/internals/protocol/invariants.md#rafts-guarantees"
         "A node sends votes before its disk has synced the term and the vote";
-    LeaderCountsBeforeDisk "leader-counts-before-disk" "§6.2"
+    LeaderCountsBeforeDisk "leader-counts-before-disk" "docs/internals/protocol/invariants.md#no-acknowledgement-without-the-body"
         "The leader counts its own copy of an entry before its disk has synced it";
     // The files of a durable node, in the crate `hovercraft-storage`.
-    SegmentNameUnsynced "segment-name-unsynced" "§7.5"
+    SegmentNameUnsynced "segment-name-unsynced" "docs/internals/protocol/restart.md"
         "A node does not sync the directory after it has created a segment";
-    SegmentWithoutVote "segment-without-vote" "§7.5"
+    SegmentWithoutVote "segment-without-vote" "docs/internals/protocol/restart.md"
         "A new segment repeats the term, but not the vote";
-    LostEntriesForgotten "lost-entries-forgotten" "§7.5" "A start forgets the entries that a damaged last batch has appended";
-    LostRevisionIgnored "lost-revision-ignored" "§7.5" "A node starts although a damaged batch may have changed its vote";
-    RecordUnchecked "record-unchecked" "§7.5"
+    LostEntriesForgotten "lost-entries-forgotten" "docs/internals/protocol/restart.md" "A start forgets the entries that a damaged last batch has appended";
+    LostRevisionIgnored "lost-revision-ignored" "docs/internals/protocol/restart.md" "A node starts although a damaged batch may have changed its vote";
+    RecordUnchecked "record-unchecked" "docs/internals/protocol/restart.md"
         "A node does not compare a record of its journal with its checksum";
-    LoadedJournalUnsynced "loaded-journal-unsynced" "§7.5"
+    LoadedJournalUnsynced "loaded-journal-unsynced" "docs/internals/protocol/restart.md"
         "A start relies on batches that a killed process has not synced";
-    SnapshotRenamedUnsynced "snapshot-renamed-unsynced" "§7.5"
+    SnapshotRenamedUnsynced "snapshot-renamed-unsynced" "docs/internals/protocol/restart.md"
         "A snapshot gets its final name without a sync of its file";
-    ChunkUnchecked "chunk-unchecked" "§7.5"
+    ChunkUnchecked "chunk-unchecked" "docs/internals/protocol/restart.md"
         "A node does not compare a chunk of a snapshot file with its checksum";
     // Replication.
-    TruncationSkipped "truncation-skipped" "§6.1"
+    TruncationSkipped "truncation-skipped" "docs/internals/protocol/invariants.md#rafts-guarantees"
         "A follower keeps entries that another leader replaces";
-    EarlyCommitAnySize "early-commit-any-size" "§5.6"
+    EarlyCommitAnySize "early-commit-any-size" "docs/internals/protocol/normal-case.md#commit"
         "A follower commits the entries that it and the leader hold, in groups of any size";
     // The aggregator.
-    ArmedDuringChange "armed-during-change" "§6.7"
+    ArmedDuringChange "armed-during-change" "docs/internals/protocol/invariants.md#the-aggregator-only-repeats"
         "The leader arms the aggregator during a membership change";
     // The gateway.
-    GatewayForgetsAdmitted "gateway-forgets-admitted" "§9"
+    GatewayForgetsAdmitted "gateway-forgets-admitted" "docs/internals/protocol/flow-control.md"
         "The gateway treats a retransmission of an admitted request as a new request";
-    GatewayTearsMessages "gateway-tears-messages" "§9"
+    GatewayTearsMessages "gateway-tears-messages" "docs/internals/protocol/flow-control.md"
         "The gateway admits or refuses each packet of a message separately";
     // The router.
-    RouterIgnoresBound "router-ignores-bound" "§9"
+    RouterIgnoresBound "router-ignores-bound" "docs/internals/protocol/flow-control.md"
         "The router sends a worker more requests than the bound allows";
-    RouterTearsRequests "router-tears-requests" "§9"
+    RouterTearsRequests "router-tears-requests" "docs/internals/protocol/flow-control.md"
         "The router chooses a worker for each packet of a request separately";
     // Messages from unknown addresses.
-    AggregatorCountsStrangers "aggregator-counts-strangers" "§8"
+    AggregatorCountsStrangers "aggregator-counts-strangers" "docs/internals/protocol/aggregator.md"
         "The aggregator accepts acknowledgements from any address";
-    GatewayBelievesStrangers "gateway-believes-strangers" "§9"
+    GatewayBelievesStrangers "gateway-believes-strangers" "docs/internals/protocol/flow-control.md"
         "The gateway accepts feedback from any address";
     // Snapshots.
-    SnapshotRemembersLater "snapshot-remembers-later" "§7.4"
+    SnapshotRemembersLater "snapshot-remembers-later" "docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins"
         "A snapshot remembers sessionless writes whose entries come behind it";
-    RestoredSettingsIgnored "restored-settings-ignored" "§7.12" "A replica answers by its earlier settings after it has restored a snapshot";
-    JournalKeptInMemory "journal-kept-in-memory" "§7.4" "A restarted node keeps its whole journal in memory";
-    TablesNameUnsynced "tables-name-unsynced" "§7.18" "A node does not sync the names of new tables and of their label";
-    LaterChangesDropped "later-changes-dropped" "§7.18" "A checkpoint also drops the changes that came after it";
-    RepairNotStored "repair-not-stored" "§7.5" "A node does not store the entries that replace damaged ones";
+    RestoredSettingsIgnored "restored-settings-ignored" "docs/internals/protocol/upgrades.md#settings" "A replica answers by its earlier settings after it has restored a snapshot";
+    JournalKeptInMemory "journal-kept-in-memory" "docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins" "A restarted node keeps its whole journal in memory";
+    TablesNameUnsynced "tables-name-unsynced" "docs/internals/protocol/snapshots.md#tables" "A node does not sync the names of new tables and of their label";
+    LaterChangesDropped "later-changes-dropped" "docs/internals/protocol/snapshots.md#tables" "A checkpoint also drops the changes that came after it";
+    RepairNotStored "repair-not-stored" "docs/internals/protocol/restart.md" "A node does not store the entries that replace damaged ones";
     // Ordering and repliers.
-    QueueUnbounded "queue-unbounded" "§6.5"
+    QueueUnbounded "queue-unbounded" "docs/internals/protocol/invariants.md#bounded-queues"
         "The leader assigns a replier more than B unanswered entries";
-    WindowUnbounded "window-unbounded" "§6.5"
+    WindowUnbounded "window-unbounded" "docs/internals/protocol/invariants.md#bounded-queues"
         "The leader orders more than P entries that are not yet applied";
-    PlainCopyOrdered "plain-copy-ordered" "§3.3"
+    PlainCopyOrdered "plain-copy-ordered" "docs/internals/protocol/sessions.md"
         "The leader orders a second copy of a sessionless request";
-    ReplacedBodyLost "replaced-body-lost" "§7.3"
+    ReplacedBodyLost "replaced-body-lost" "docs/internals/protocol/elections.md#leader-dies"
         "A node drops the bodies of replaced entries instead of returning them to the unordered set";
-    FetchedBodyUnchecked "fetched-body-unchecked" "§7.1"
+    FetchedBodyUnchecked "fetched-body-unchecked" "docs/internals/protocol/loss.md#missing-body"
         "A node does not check that a fetched body matches the requested identity";
     // Direct reads.
-    CommitIndexAsReadIndex "commit-index-as-read-index" "§5.8" "The read index is the leader's commit index";
-    RoundBeforeRead "round-before-read" "§5.8" "A round that started before a read confirms it";
-    ReadIndexBeforeQuorum "read-index-before-quorum" "§5.8" "The leader releases a read index without a quorum";
-    HalfOfJointConfirms "half-of-joint-confirms" "§5.8" "The new half of a joint membership confirms a read";
-    ReadSeesStaleTime "read-sees-stale-time" "§5.8" "A direct read is answered with the time of an old entry";
-    ReadOvertakesTimer "read-overtakes-timer" "§5.8" "A direct read is answered before a timer that was due";
+    CommitIndexAsReadIndex "commit-index-as-read-index" "docs/internals/protocol/normal-case.md#direct-reads" "The read index is the leader's commit index";
+    RoundBeforeRead "round-before-read" "docs/internals/protocol/normal-case.md#direct-reads" "A round that started before a read confirms it";
+    ReadIndexBeforeQuorum "read-index-before-quorum" "docs/internals/protocol/normal-case.md#direct-reads" "The leader releases a read index without a quorum";
+    HalfOfJointConfirms "half-of-joint-confirms" "docs/internals/protocol/normal-case.md#direct-reads" "The new half of a joint membership confirms a read";
+    ReadSeesStaleTime "read-sees-stale-time" "docs/internals/protocol/normal-case.md#direct-reads" "A direct read is answered with the time of an old entry";
+    ReadOvertakesTimer "read-overtakes-timer" "docs/internals/protocol/normal-case.md#direct-reads" "A direct read is answered before a timer that was due";
     // Timers, the time of day, and messages to clients.
-    LocalReadBeforePosition "local-read-before-position" "§5.13"
+    LocalReadBeforePosition "local-read-before-position" "docs/internals/protocol/services.md#local-reads"
         "A local read is executed although the replica has not reached its position";
-    CopiesBegun "copies-begun" "§5.7" "A service begins a request although an earlier copy is in flight";
-    CopiesOvertake "copies-overtake" "§5.12" "A request starts although an earlier entry in the window excludes it";
-    TimersOvertaken "timers-overtaken" "§5.12" "A request starts although a timer of its partition is due";
-    ExpiryOvertaken "expiry-overtaken" "§5.12" "Requests overtake the expiry of a session";
-    OwnExpiryIgnored "own-expiry-ignored" "§5.11"
+    CopiesBegun "copies-begun" "docs/internals/protocol/normal-case.md#apply-and-reply" "A service begins a request although an earlier copy is in flight";
+    CopiesOvertake "copies-overtake" "docs/internals/protocol/services.md#parallel-execution" "A request starts although an earlier entry in the window excludes it";
+    TimersOvertaken "timers-overtaken" "docs/internals/protocol/services.md#parallel-execution" "A request starts although a timer of its partition is due";
+    ExpiryOvertaken "expiry-overtaken" "docs/internals/protocol/services.md#parallel-execution" "Requests overtake the expiry of a session";
+    OwnExpiryIgnored "own-expiry-ignored" "docs/internals/protocol/services.md#session-updates"
         "A session expires by the expiry time of the cluster, not by that of its client";
-    AnonymousSessionShown "anonymous-session-shown" "§5.11" "The service sees the client of an anonymous session";
-    KeepAliveIgnored "keep-alive-ignored" "§5.11" "A keep-alive does not extend the life of its session";
-    MessagesNotRetransmitted "messages-not-retransmitted" "§5.10"
+    AnonymousSessionShown "anonymous-session-shown" "docs/internals/protocol/services.md#session-updates" "The service sees the client of an anonymous session";
+    KeepAliveIgnored "keep-alive-ignored" "docs/internals/protocol/services.md#session-updates" "A keep-alive does not extend the life of its session";
+    MessagesNotRetransmitted "messages-not-retransmitted" "docs/internals/protocol/services.md#events"
         "The leader does not retransmit the messages that a client lacks";
-    TimeOfDayGoesBack "time-of-day-goes-back" "§3.6"
+    TimeOfDayGoesBack "time-of-day-goes-back" "docs/internals/protocol/clusters.md#time-of-day"
         "The agreed time of day goes back when it is corrected";
-    RecoveredTailAnswered "recovered-tail-answered" "§3.7" "A node that continues alone answers uncommitted entries";
-    EarlierLeasesForgotten "earlier-leases-forgotten" "§3.7"
+    RecoveredTailAnswered "recovered-tail-answered" "docs/internals/protocol/clusters.md#timelines" "A node that continues alone answers uncommitted entries";
+    EarlierLeasesForgotten "earlier-leases-forgotten" "docs/internals/protocol/clusters.md#timelines"
         "A new timeline tells services that no earlier lease can be running";
-    CallbacksShareToken "callbacks-share-token" "§3.7"
+    CallbacksShareToken "callbacks-share-token" "docs/internals/protocol/clusters.md#timelines"
         "Timers and session callbacks get the token and the seed of the next write";
-    SeedWithoutCluster "seed-without-cluster" "§3.7" "Seeds depend only on the index, so they repeat after a restore";
-    SessionsOutliveTimeline "sessions-outlive-timeline" "§3.7" "The sessions of an earlier timeline stay open";
+    SeedWithoutCluster "seed-without-cluster" "docs/internals/protocol/clusters.md#timelines" "Seeds depend only on the index, so they repeat after a restore";
+    SessionsOutliveTimeline "sessions-outlive-timeline" "docs/internals/protocol/clusters.md#timelines" "The sessions of an earlier timeline stay open";
     // Internal messages that must be refused.
-    AnyGroupAccepted "any-group-accepted" "§4" "A node accepts messages of other groups";
-    AnyAddressAccepted "any-address-accepted" "§4"
+    AnyGroupAccepted "any-group-accepted" "docs/internals/protocol/messages.md" "A node accepts messages of other groups";
+    AnyAddressAccepted "any-address-accepted" "docs/internals/protocol/messages.md"
         "A node accepts a member's messages from the address of another member";
-    LaterEntriesAccepted "later-entries-accepted" "§4"
+    LaterEntriesAccepted "later-entries-accepted" "docs/internals/protocol/messages.md"
         "A follower accepts entries of a later term than that of their leader";
-    AnyRefusalObeyed "any-refusal-obeyed" "§7.5" "A node stops when another process is refused";
-    AnyTimeoutNowObeyed "any-timeout-now-obeyed" "§7.3"
+    AnyRefusalObeyed "any-refusal-obeyed" "docs/internals/protocol/restart.md" "A node stops when another process is refused";
+    AnyTimeoutNowObeyed "any-timeout-now-obeyed" "docs/internals/protocol/elections.md#leader-dies"
         "A node campaigns although a leader of an earlier term asks for it";
-    AnyArmedAccepted "any-armed-accepted" "§8"
+    AnyArmedAccepted "any-armed-accepted" "docs/internals/protocol/aggregator.md"
         "A leader uses the arm id in the reply to an earlier request";
-    AggregatorCountsAnyProcess "aggregator-counts-any-process" "§8"
+    AggregatorCountsAnyProcess "aggregator-counts-any-process" "docs/internals/protocol/aggregator.md"
         "The aggregator counts acknowledgements of a process that the leader does not know";
     // Requests and sessions.
-    PolicyBelieved "policy-believed" "§6.3"
+    PolicyBelieved "policy-believed" "docs/internals/protocol/invariants.md#the-service-classifies-requests"
         "A node executes a write as a direct read because its client calls it a read";
-    FeedbackForgotten "feedback-forgotten" "§9" "Nodes do not tell gateways which requests were answered";
+    FeedbackForgotten "feedback-forgotten" "docs/internals/protocol/flow-control.md" "Nodes do not tell gateways which requests were answered";
     // Terms, leaders and repliers.
-    SilentReplierChosen "silent-replier-chosen" "§5.3"
+    SilentReplierChosen "silent-replier-chosen" "docs/internals/protocol/normal-case.md#order-and-replier"
         "The leader chooses repliers that it has not heard for long";
-    VerifiedOutlivesTerm "verified-outlives-term" "§6.6"
+    VerifiedOutlivesTerm "verified-outlives-term" "docs/internals/protocol/invariants.md#notices-commit-only-verified-entries"
         "A follower commits what it has verified against the leader of an earlier term";
-    InstalledBelieved "installed-believed" "§7.4"
+    InstalledBelieved "installed-believed" "docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins"
         "The leader counts an installed snapshot without comparing its last entry";
     // Bundles.
-    BundleSharesIndex "bundle-shares-index" "§3.8" "All operations of a bundle have the same index and token";
-    BundledReadsWritten "bundled-reads-written" "§3.8" "A read in a bundle with a write is executed as a write";
+    BundleSharesIndex "bundle-shares-index" "docs/internals/protocol/bundles.md" "All operations of a bundle have the same index and token";
+    BundledReadsWritten "bundled-reads-written" "docs/internals/protocol/bundles.md" "A read in a bundle with a write is executed as a write";
 
     // Execution.
-    ReadChangesState "read-changes-state" "§3.3"
+    ReadChangesState "read-changes-state" "docs/internals/protocol/sessions.md"
         "The replier of a read stores the reply in its session table";
-    ClientHelloIgnored "client-hello-ignored" "§3.3" "A node executes the requests of a client of another service";
+    ClientHelloIgnored "client-hello-ignored" "docs/internals/protocol/sessions.md" "A node executes the requests of a client of another service";
     // Seals.
-    NumbersBeforeProofAccepted "numbers-before-proof-accepted" "§3.5"
+    NumbersBeforeProofAccepted "numbers-before-proof-accepted" "docs/internals/protocol/keys.md"
         "A packet protector accepts packets that their sender has sealed before its proof";
-    ReceiverUnnamed "receiver-unnamed" "§3.5" "A packet for one node does not name that node";
-    AddressUnproved "address-unproved" "§3.5" "A node accepts requests without the token of their address";
+    ReceiverUnnamed "receiver-unnamed" "docs/internals/protocol/keys.md" "A packet for one node does not name that node";
+    AddressUnproved "address-unproved" "docs/internals/protocol/keys.md" "A node accepts requests without the token of their address";
     // The replacement of keys.
-    SessionOutlivesKey "session-outlives-key" "§3.5" "A client uses the session of its old key with the new one";
+    SessionOutlivesKey "session-outlives-key" "docs/internals/protocol/keys.md" "A client uses the session of its old key with the new one";
     // Keys of clients.
-    SessionsOfOthersUsed "sessions-of-others-used" "§3.5" "A client can use the session of another client";
-    ReadersWrite "readers-write" "§3.5" "A client whose key permits only reads can write";
-    RevocationIgnored "revocation-ignored" "§3.5" "Nodes serve a client whose key is revoked";
-    AnyClientOperates "any-client-operates" "§3.5" "Every client can send commands of an operator";
+    SessionsOfOthersUsed "sessions-of-others-used" "docs/internals/protocol/keys.md" "A client can use the session of another client";
+    ReadersWrite "readers-write" "docs/internals/protocol/keys.md" "A client whose key permits only reads can write";
+    RevocationIgnored "revocation-ignored" "docs/internals/protocol/keys.md" "Nodes serve a client whose key is revoked";
+    AnyClientOperates "any-client-operates" "docs/internals/protocol/keys.md" "Every client can send commands of an operator";
     // Replicas that check each other.
-    HashesIgnored "hashes-ignored" "§7.13"
+    HashesIgnored "hashes-ignored" "docs/internals/protocol/divergence.md#replicas-that-differ"
         "Replicas do not compare their hashes";
-    MinorityConvicts "minority-convicts" "§7.13"
+    MinorityConvicts "minority-convicts" "docs/internals/protocol/divergence.md#replicas-that-differ"
         "One other hash suffices to quarantine a replica";
     // Settings and service versions.
-    SettingsOfConfig "settings-of-config" "§7.12"
+    SettingsOfConfig "settings-of-config" "docs/internals/protocol/upgrades.md#settings"
         "A node executes entries with the session limits of its own configuration";
-    NoSnapshotAtChange "no-snapshot-at-change" "§7.11"
+    NoSnapshotAtChange "no-snapshot-at-change" "docs/internals/protocol/upgrades.md#rolling-upgrade"
         "A durable node takes no snapshot when the version has changed";
-    NewFieldsKept "new-fields-kept" "§7.11"
+    NewFieldsKept "new-fields-kept" "docs/internals/protocol/upgrades.md#rolling-upgrade"
         "The new fields of the state keep their values when the version changes";
-    UnknownRequestExecuted "unknown-request-executed" "§7.11"
+    UnknownRequestExecuted "unknown-request-executed" "docs/internals/protocol/upgrades.md#rolling-upgrade"
         "A new program executes a request that the version in force does not know";
 }
 

@@ -15,12 +15,12 @@ use crate::id::{ClusterId, LogIndex};
 /// read-your-writes consistency.
 ///
 /// A restore, a recovery or an empty start creates a new cluster, which may have lost those writes
-/// and reuses their log indices. So a position names its cluster, and positions of different clusters
-/// are not comparable. The default position precedes all others.
+/// and reuses their log indices. So a position names its cluster, and positions of different
+/// clusters are not comparable. The default position precedes all others.
 ///
-/// The text form has at most 37 characters from `0-9`, `a-f` and `-`, so it fits a cookie, a header or
-/// a URL. Human-readable serde formats use it too. The text is not signed: a user who changes it can
-/// make their own reads stale, or make them wait and fail.
+/// The text form has at most 37 characters from `0-9`, `a-f` and `-`, so it fits a cookie, a header
+/// or a URL. Human-readable serde formats use it too. The text is not signed: a user who changes it
+/// can make their own reads stale, or make them wait and fail.
 ///
 /// ```
 /// # use hovercraft_core as hovercraft;

@@ -1,10 +1,12 @@
-//! Why a request gets no reply: [`CallErrorKind`], and the texts by which a client recognizes a kind.
+//! Why a request gets no reply: [`CallErrorKind`], and the texts by which a client recognizes a
+//! kind.
 //!
 //! The status of a response says whether the request was executed: REFUSED means no, and SERVICE
-//! ERROR means yes (protocol.md §3.3). The start of the body tells the reasons with one status apart.
-//! No other module interprets these texts.
+//! ERROR means yes (docs/internals/protocol/sessions.md). The start of the body tells the reasons
+//! with one status apart. No other module interprets these texts.
 //!
-//! Replicas cache and hash these texts like replies, so changing one makes different builds diverge.
+//! Replicas cache and hash these texts like replies, so changing one makes different builds
+//! diverge.
 
 /// Start of the reason for refusing a write, because the client's key permits only reads.
 pub const ONLY_READS: &str = "the key of this client permits only reads";
@@ -32,7 +34,8 @@ pub(crate) const LOST_IN_UPGRADE: &str =
 /// Start of the error for a read whose query has panicked. The panic's message follows.
 pub(crate) const QUERY_PANICKED: &str = "the service panicked in a query: ";
 
-/// Error for a request that the leader has ordered as a read, and that the replier takes for a write.
+/// Error for a request that the leader has ordered as a read, and that the replier takes for a
+/// write.
 pub(crate) const MISCLASSIFIED: &str = "the leader classifies this request as a read, but the answering node \
     classifies it as a write; all versions of a service must classify a request alike";
 
@@ -55,18 +58,18 @@ pub enum Executed {
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 #[non_exhaustive]
 pub enum CallErrorKind {
-    /// The request was never sent, because the client could not open a session in time, or the replica
-    /// cannot answer local reads at present. Not executed.
+    /// The request was never sent, because the client could not open a session in time, or the
+    /// replica cannot answer local reads at present. Not executed.
     Unavailable,
     /// The cluster or the network is overloaded, so the request was not admitted. Not executed.
     Overloaded,
     /// Too many requests are already waiting in this process. Not executed.
     QueueFull,
-    /// No reply arrived in time, or a local read has not reached its position. A request that was sent
-    /// may have been executed.
+    /// No reply arrived in time, or a local read has not reached its position. A request that was
+    /// sent may have been executed.
     Timeout,
-    /// The call was cancelled, or the client's socket or runtime has stopped working. A request that
-    /// was sent may have been executed.
+    /// The call was cancelled, or the client's socket or runtime has stopped working. A request
+    /// that was sent may have been executed.
     Cancelled,
     /// The client's session has expired. An earlier transmission may have been executed. The next
     /// call opens a new session.
@@ -78,8 +81,8 @@ pub enum CallErrorKind {
     Unauthenticated,
     /// The request is a write, and the client's key permits only reads. Not executed.
     PermissionDenied,
-    /// The tables exceed the cluster's quota, and the service does not allow this write above it. Not
-    /// executed.
+    /// The tables exceed the cluster's quota, and the service does not allow this write above it.
+    /// Not executed.
     OverQuota,
     /// The encoded request exceeds `limits.request_max`. Not executed.
     RequestTooLarge,
@@ -94,8 +97,8 @@ pub enum CallErrorKind {
     Refused,
     /// The service panicked in `query`, which changes nothing. Not executed.
     QueryPanicked,
-    /// The request was treated as a read, but the service that received it classifies it as a write.
-    /// In a cluster whose nodes disagree on that, a retransmission may have been executed.
+    /// The request was treated as a read, but the service that received it classifies it as a
+    /// write. In a cluster whose nodes disagree on that, a retransmission may have been executed.
     Misclassified,
     /// A `StateMachine` has answered with `Reply::fail`. Executed.
     Service,
@@ -120,8 +123,8 @@ impl CallErrorKind {
     }
 }
 
-/// Classifies the body of a response with the status SERVICE ERROR. Also returns whether the request
-/// was executed, and the reason without the words that say so.
+/// Classifies the body of a response with the status SERVICE ERROR. Also returns whether the
+/// request was executed, and the reason without the words that say so.
 ///
 /// Two errors of reads have this status although nothing was executed. Reads leave nothing in their
 /// session, so the status REFUSED could not rule out that a retransmission is executed.

@@ -1,7 +1,7 @@
 //! Runs the cores of gateway, router and aggregator on threads.
 //!
-//! [`shell::start`] is generic, so a role's event loop is compiled in the crate that calls it. These
-//! functions exist to make that an optimized crate. Each fails as [`shell::start`] does.
+//! [`shell::start`] is generic, so a role's event loop is compiled in the crate that calls it.
+//! These functions exist to make that an optimized crate. Each fails as [`shell::start`] does.
 
 use std::net::UdpSocket;
 

@@ -1,6 +1,8 @@
-//! A file system in memory that keeps only the promises of [`file_system`](hovercraft_core::file_system).
+//! A file system in memory that keeps only the promises of
+//! [`file_system`](hovercraft_core::file_system).
 //!
-//! One process at a time uses a [`SimulatedDisk`], and a seed decides everything that happens to it.
+//! One process at a time uses a [`SimulatedDisk`], and a seed decides everything that happens to
+//! it.
 //!
 //! | event | effect |
 //! |---|---|

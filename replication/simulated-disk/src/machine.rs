@@ -117,7 +117,8 @@ pub(super) struct Machine {
     /// Number of handles that the process has of each open inode.
     open: BTreeMap<Inode, usize>,
     locks: BTreeMap<Inode, Weak<()>>,
-    /// The background jobs. Their owners keep them alive, because a job has a handle of the machine.
+    /// The background jobs. Their owners keep them alive, because a job has a handle of the
+    /// machine.
     jobs: VecDeque<Weak<Job>>,
     /// Whether a background job is running. No other job may interrupt it, because that job might
     /// wait for the interrupted one.

@@ -1,7 +1,8 @@
 //! The file `bookmark`: all that a start would learn by reading the journal up to one batch.
 //!
-//! A store writes it after each checkpoint, so that a start reads only what follows. It is never synced.
-//! A start without an intact one reads the whole journal, and has the same result unless that is damaged.
+//! A store writes it after each checkpoint, so that a start reads only what follows. It is never
+//! synced. A start without an intact one reads the whole journal, and has the same result unless
+//! that is damaged.
 //!
 //! All numbers are big-endian, and have 8 bytes.
 //!

@@ -1,8 +1,8 @@
 //! The state of a store without its records, as its batches have changed it.
 //!
-//! Most batches only append entries of the last term. All others begin a new *revision*. Each record
-//! states the revision and the end of the log before it, so it tells what a lost batch has appended.
-//! A *summary* repeats the whole state, and so makes up for any lost batch before it.
+//! Most batches only append entries of the last term. All others begin a new *revision*. Each
+//! record states the revision and the end of the log before it, so it tells what a lost batch has
+//! appended. A *summary* repeats the whole state, and so makes up for any lost batch before it.
 
 use std::borrow::Cow;
 

@@ -65,8 +65,8 @@ impl Cursor {
         self.rest.end = self.rest.end.min(end);
     }
 
-    /// Returns the bytes of the segment's header, or fewer if the file is too short. The cursor must
-    /// be at the start of the file.
+    /// Returns the bytes of the segment's header, or fewer if the file is too short. The cursor
+    /// must be at the start of the file.
     pub(super) fn header(&mut self) -> Result<Vec<u8>, StorageError> {
         let header: Vec<u8> = self.peek(SEGMENT_HEADER_LEN)?.iter().take(SEGMENT_HEADER_LEN).copied().collect();
         self.rest.start += header.len() as u64;
@@ -81,7 +81,8 @@ impl Cursor {
         Ok(self.at() + stated.unwrap_or(0) as u64)
     }
 
-    /// Whether the place of the next record's header has only zeros, or is past the end of the file.
+    /// Whether the place of the next record's header has only zeros, or is past the end of the
+    /// file.
     pub(super) fn is_header_blank(&mut self) -> Result<bool, StorageError> {
         Ok(self.peek(RECORD_HEADER_LEN)?.iter().take(RECORD_HEADER_LEN).all(|byte| *byte == 0))
     }

@@ -2,8 +2,8 @@
 //!
 //! This crate decides what is written, in which order, and when it is synced. It performs no I/O,
 //! reads no clock, starts no thread and draws no random number. Its caller provides a
-//! [`FileSystem`](hovercraft_core::file_system::FileSystem) and a seed. The runtime provides the file
-//! system of the operating system. Tests and the simulator provide a simulated one.
+//! [`FileSystem`](hovercraft_core::file_system::FileSystem) and a seed. The runtime provides the
+//! file system of the operating system. Tests and the simulator provide a simulated one.
 
 #![forbid(unsafe_code)]
 

@@ -1,8 +1,8 @@
 //! The reader of a store's journal. [`Journal`] states the contract.
 //!
-//! It reads only what the [index](super::index) calls safe, and these bytes never change while their
-//! segment is in the index. The file of a removed segment may vanish or be overwritten during a
-//! read. So a failed read is an error only if the index still has the segment afterwards.
+//! It reads only what the [index](super::index) calls safe, and these bytes never change while
+//! their segment is in the index. The file of a removed segment may vanish or be overwritten during
+//! a read. So a failed read is an error only if the index still has the segment afterwards.
 
 use std::ops::Range;
 use std::path::PathBuf;
@@ -134,7 +134,8 @@ impl DiskJournal {
         while gathered.wants_more_of(span) {
             let at = cursor.at();
             let batch = match next_record(&mut cursor, &header).and_then(|record| record.payload()) {
-                // A start has not read the batches before its bookmark, so no point lies behind their damage.
+                // A start has not read the batches before its bookmark, so no point lies behind
+                // their damage.
                 Err(error @ StorageError::Damaged(_)) => {
                     let later = cursor.find(header.salt)?.map(|record| record.payload());
                     later.unwrap_or(Err(skipped.get_or_insert(error).clone()))?

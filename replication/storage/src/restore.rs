@@ -24,8 +24,8 @@ pub enum RestoreError {
     HasData,
     /// The node cannot continue from this backup.
     Refused(RestoreRefusal),
-    /// The backup cannot be read, or the data cannot be written. A partly written directory remains;
-    /// a node refuses to start with it.
+    /// The backup cannot be read, or the data cannot be written. A partly written directory
+    /// remains; a node refuses to start with it.
     Storage(StorageError),
 }
 

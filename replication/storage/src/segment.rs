@@ -6,8 +6,8 @@
 //! A sync is cheap only if it changes neither the length of the file nor the location of its
 //! blocks. Otherwise the file system commits its own journal and then waits for the pending data of
 //! other files, such as a snapshot of a gigabyte. So the file of a segment is filled with zeros
-//! before it is needed, or it is that of a removed segment. The first segment grows by one [`stride`]
-//! at a time. Without syncs, none of this is done.
+//! before it is needed, or it is that of a removed segment. The first segment grows by one
+//! [`stride`] at a time. Without syncs, none of this is done.
 //!
 //! # The end of a segment
 //! Behind the last record there are zeros, or records of an earlier segment with another salt. If

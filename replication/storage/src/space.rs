@@ -1,4 +1,5 @@
-//! How a store uses free disk space, and how it frees some at a start (protocol.md §7.19).
+//! How a store uses free disk space, and how it frees some at a start
+//! (docs/internals/protocol/snapshots.md#disk-space).
 //!
 //! Freeing space takes a few writes. So, like CockroachDB, a store keeps a *ballast* file, which a
 //! start on a full disk deletes first.
@@ -45,7 +46,8 @@ pub fn free_at_start(
     };
     snapshots.remove_before(newest.index)?;
 
-    // A received snapshot may replace the whole log. That can change the term, so it is left to the core.
+    // A received snapshot may replace the whole log. That can change the term, so it is left to the
+    // core.
     let mut batch = None;
     if !guard!("store-freeing-of-other-log", stored.log.term_at(newest.index) != Some(newest.term)) {
         batch = Some(wal.compact_now((newest.index, newest.term))?);
@@ -58,7 +60,8 @@ pub fn free_at_start(
     Ok(batch)
 }
 
-/// Whether `bytes` may be preallocated. That only saves time, so it stays well clear of the reserve.
+/// Whether `bytes` may be preallocated. That only saves time, so it stays well clear of the
+/// reserve.
 pub(crate) fn can_spare(files: &Files, path: &Path, bytes: u64) -> bool {
     files.space(path).is_none_or(|space| space.available >= 2 * (space.reserve() + bytes))
 }

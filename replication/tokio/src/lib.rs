@@ -1,8 +1,8 @@
 //! A client for asynchronous programs, in which any number of tasks share one socket.
 //!
 //! One task, the driver, receives replies and sends requests and retransmissions. A caller queues
-//! its request, wakes the driver and waits for the completion. So requests of several tasks share
-//! a bundle, and leave in one system call.
+//! its request, wakes the driver and waits for the completion. So requests of several tasks share a
+//! bundle, and leave in one system call.
 //!
 //! Users import it from `hovercraft::client`, with the `tokio` feature.
 
@@ -58,8 +58,8 @@ type Answer = Result<Bytes, CallError>;
 /// were first polled. They need no memory beside their own futures.
 ///
 /// All waiting counts towards [`ClientOptions::timeout`]. An operation that an overload has held
-/// back for half of that time is not sent any more, and fails as [`CallErrorKind::Overloaded`].
-/// The error of an operation that was never sent always says [`Executed::No`].
+/// back for half of that time is not sent any more, and fails as [`CallErrorKind::Overloaded`]. The
+/// error of an operation that was never sent always says [`Executed::No`].
 ///
 /// # Dropped futures
 /// A future does nothing until it is polled. If it is dropped before it has completed, for example
@@ -112,8 +112,8 @@ impl<S: Interface> AsyncClient<S> {
         Ok(Self { driver: Arc::new(Driver::start(connection)?), interface: PhantomData })
     }
 
-    /// Sends a request, and returns the reply. [`classify`](Interface::classify) decides whether it is
-    /// sent as a read or as a write.
+    /// Sends a request, and returns the reply. [`classify`](Interface::classify) decides whether it
+    /// is sent as a read or as a write.
     ///
     /// The future borrows neither the client nor the request, so it can be spawned.
     ///
@@ -124,8 +124,9 @@ impl<S: Interface> AsyncClient<S> {
         self.run(S::classify(request), Ok(S::encode_request(request)))
     }
 
-    /// Returns the position in the log of the latest reply to any clone of this client, or the default
-    /// before the first. See [`Client::position`](hovercraft_runtime::client::Client::position).
+    /// Returns the position in the log of the latest reply to any clone of this client, or the
+    /// default before the first. See
+    /// [`Client::position`](hovercraft_runtime::client::Client::position).
     pub fn position(&self) -> Position {
         self.driver.shared.state().connection.core().position()
     }

@@ -15,8 +15,8 @@ use r2p2::Instant;
 /// | `ret` | `output` | meaning |
 /// |---|---|---|
 /// | some | some | answered: took effect between `call` and `ret`, with this output |
-/// | some | none | executed by `ret`, but the reply is lost (protocol.md §3.3) |
-/// | none | none | unknown: takes effect at any time after `call`, or never (protocol.md §6.9) |
+/// | some | none | executed by `ret`, but the reply is lost (docs/internals/protocol/sessions.md) |
+/// | none | none | unknown: takes effect at any time after `call`, or never (docs/internals/protocol/invariants.md#consistent-replies) |
 ///
 /// An operation that was certainly not executed is not kept. The history only counts it
 /// ([`History::not_executed_count`]).
@@ -89,8 +89,8 @@ impl<I, O> History<I, O> {
 
     /// Records that the operation was certainly not executed and never will be.
     ///
-    /// Do not use it after a timeout or a DROP (protocol.md §9): the operation may still be
-    /// executed, so leave its outcome unknown.
+    /// Do not use it after a timeout or a DROP (docs/internals/protocol/flow-control.md): the
+    /// operation may still be executed, so leave its outcome unknown.
     ///
     /// # Panics
     /// If the operation already has an outcome.

@@ -1,4 +1,5 @@
-//! §9 Behaviour of a gateway, checked by the packets that reach and leave it.
+//! docs/internals/protocol/flow-control.md Behaviour of a gateway, checked by the packets that
+//! reach and leave it.
 //!
 //! - It never has more requests in flight than its limit.
 //! - It forwards every retransmission of an operation that it has admitted.
@@ -6,7 +7,8 @@
 //!   these.
 //! - It forwards all packets of a message or none.
 //! - It refuses requests only at its limit, and ignores only those that no node would serve.
-//! - It takes a credit back when new FEEDBACK names its request, and otherwise only at the deadline.
+//! - It takes a credit back when new FEEDBACK names its request, and otherwise only at the
+//!   deadline.
 //!
 //! A gateway cannot open a sealed request. So any field of its header may have been altered on the
 //! way, and may name another cluster, or the session of another client key.
@@ -164,7 +166,7 @@ impl Admission {
 
     /// Returns the number of requests in flight at which a gateway may start to refuse this packet.
     /// For a packet with a client key it is 7/8 of `limit`: one key may hold only seven times as
-    /// many credits as stay free (protocol.md §3.5).
+    /// many credits as stay free (docs/internals/protocol/keys.md).
     pub fn limit_for(packet: &[u8], limit: usize) -> usize {
         let header = Packet::new_checked(packet).and_then(|packet| Header::parse(&packet));
         if header.is_ok_and(|header| header.extensions.key.is_some()) { limit * 7 / 8 } else { limit }

@@ -1,4 +1,5 @@
-//! An aggregator reports only what it received under its arm id (protocol.md §6.7).
+//! An aggregator reports only what it received under its arm id
+//! (docs/internals/protocol/invariants.md#the-aggregator-only-repeats).
 //!
 //! - For a follower, it reports at most what that member acknowledged under this id, in this term
 //!   and with this epoch. Only the process that the leader has named counts.

@@ -1,7 +1,8 @@
-//! A replay of an archive gives the state that the cluster had at that entry (protocol.md §7.21).
+//! A replay of an archive gives the state that the cluster had at that entry
+//! (docs/internals/protocol/archive.md#archive-and-replay).
 //!
-//! An archive outlives restores and recoveries, so this record does too. It keeps the entries of each
-//! cluster apart.
+//! An archive outlives restores and recoveries, so this record does too. It keeps the entries of
+//! each cluster apart.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
@@ -41,8 +42,8 @@ struct State {
 }
 
 impl Archived {
-    /// Records an entry that `applier` has just completed. `is_damaged` says that a fault has changed
-    /// its state.
+    /// Records an entry that `applier` has just completed. `is_damaged` says that a fault has
+    /// changed its state.
     pub(super) fn applied(&mut self, entry: &Committed, term: Option<Term>, applier: &mut Applier, is_damaged: bool) {
         let place = (applier.settings().cluster, entry.index);
         if self.replaced.contains(&place.0) {
@@ -72,13 +73,14 @@ impl Archived {
         bound(&mut self.states);
     }
 
-    /// Ends the record of `cluster`. Its successor executes a few entries before its state names its
-    /// own id, and those are not part of either history.
+    /// Ends the record of `cluster`. Its successor executes a few entries before its state names
+    /// its own id, and those are not part of either history.
     pub(super) fn replace(&mut self, cluster: ClusterId) {
         self.replaced.insert(cluster);
     }
 
-    /// Returns whether a fault has damaged the state of any replica. It can spread to bases and hashes.
+    /// Returns whether a fault has damaged the state of any replica. It can spread to bases and
+    /// hashes.
     pub(crate) fn has_damage(&self) -> bool {
         self.has_damage
     }

@@ -1,5 +1,5 @@
 //! Each (client, seq) takes effect at most once, and an entry has the same effect on every replica
-//! (protocol.md §6.8).
+//! (docs/internals/protocol/invariants.md#at-most-once).
 
 use std::collections::BTreeMap;
 

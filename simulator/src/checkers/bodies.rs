@@ -1,6 +1,8 @@
 //! A node acknowledges an entry only if it has persisted both the entry and the body with the
-//! digest that it names (protocol.md §6.2). Two checks cover that: an entry enters the log only
-//! with its body, and a node acknowledges only the persisted part of its log.
+//! digest that it names
+//! (docs/internals/protocol/invariants.md#no-acknowledgement-without-the-body). Two checks cover
+//! that: an entry enters the log only with its body, and a node acknowledges only the persisted
+//! part of its log.
 
 use bytes::Bytes;
 use hovercraft_core::log::entry::{Entry, identity};

@@ -1,4 +1,4 @@
-//! The operations of a bundle are executed like single ones (protocol.md §3.8).
+//! The operations of a bundle are executed like single ones (docs/internals/protocol/bundles.md).
 //!
 //! The applier gets each operation that the entry holds, with its own head and body. Each takes one
 //! *number*, which the service sees as its index. This module counts the numbers from the log, so

@@ -1,9 +1,12 @@
 //! An entry causes exactly the calls of the service that the log demands, in their order and with
-//! their context (protocol.md §3.6, §3.7, §5.9 to §5.11).
+//! their context (docs/internals/protocol/clusters.md#time-of-day,
+//! docs/internals/protocol/clusters.md#timelines, docs/internals/protocol/services.md#timers to
+//! docs/internals/protocol/services.md#session-updates).
 //!
-//! All replicas make the same mistake here, so no comparison of replicas shows it. The checker keeps
-//! its own account of the time of day, the tokens, the next timer and the unacknowledged messages.
-//! It takes the sessions from [`super::session_model`], and follows the first execution of each entry.
+//! All replicas make the same mistake here, so no comparison of replicas shows it. The checker
+//! keeps its own account of the time of day, the tokens, the next timer and the unacknowledged
+//! messages. It takes the sessions from [`super::session_model`], and follows the first execution
+//! of each entry.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -153,8 +156,9 @@ impl Calls {
         Ok(())
     }
 
-    /// Checks that a call which can change the state has its own token and seed. The calls of a parallel
-    /// service only get theirs inside its partitions, where the swarm's services check them.
+    /// Checks that a call which can change the state has its own token and seed. The calls of a
+    /// parallel service only get theirs inside its partitions, where the swarm's services check
+    /// them.
     fn check_token(&mut self, made: &Made, execution: &Execution<'_>) -> Holds {
         let context = &made.call.context;
         if self.began.is_some() {

@@ -1,6 +1,7 @@
-//! Memberships change one step at a time (protocol.md §7.6). A leader proposes a membership only
-//! when the previous one and an entry of its own term are committed. The majorities before and
-//! after a step overlap, so two leaders can never decide independently.
+//! Memberships change one step at a time (docs/internals/protocol/membership.md#membership). A
+//! leader proposes a membership only when the previous one and an entry of its own term are
+//! committed. The majorities before and after a step overlap, so two leaders can never decide
+//! independently.
 
 use std::collections::BTreeSet;
 

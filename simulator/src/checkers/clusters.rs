@@ -1,5 +1,5 @@
-//! Only an operator begins a cluster (protocol.md §7.5): each `init`, `restore` or `recover` leads to
-//! one cluster id at most, and nothing else leads to any.
+//! Only an operator begins a cluster (docs/internals/protocol/restart.md): each `init`, `restore`
+//! or `recover` leads to one cluster id at most, and nothing else leads to any.
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,6 @@
 //! The commit index never decreases and never exceeds the log, and no node executes entries beyond
-//! it. State-machine safety depends on that (protocol.md §6.1).
+//! it. State-machine safety depends on that
+//! (docs/internals/protocol/invariants.md#rafts-guarantees).
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,5 @@
 //! Checks that a node's files contain everything that its store has reported as durable
-//! (protocol.md §7.5).
+//! (docs/internals/protocol/restart.md).
 //!
 //! [`Acknowledged`] follows the write batches of one store, and knows nothing of files. A load must
 //! return all batches that were reported as durable, and may add a prefix of the others. The check
@@ -30,7 +30,8 @@ pub struct Acknowledged {
     /// disk. All later batches are `pending` in that copy.
     on_disk: Option<Box<Self>>,
     /// Whether a power loss has followed a compaction that was not synced. The removal of a segment
-    /// may then have reached the disk without anything that replaces it, so the log may end earlier.
+    /// may then have reached the disk without anything that replaces it, so the log may end
+    /// earlier.
     may_be_shorter: bool,
 }
 

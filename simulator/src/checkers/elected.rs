@@ -1,5 +1,6 @@
 //! A leader has received the votes of a majority in its term, whatever it believes to have counted
-//! (protocol.md §6.1, §7.6).
+//! (docs/internals/protocol/invariants.md#rafts-guarantees,
+//! docs/internals/protocol/membership.md#membership).
 //!
 //! The candidate's own log determines the voters. If its latest membership may not be committed, a
 //! majority of either that or an earlier possible one is enough. Votes of learners and of

@@ -1,8 +1,9 @@
 //! An epoch names one membership: no two committed memberships have the same epoch. Nodes announce
-//! only committed memberships (protocol.md §7.6).
+//! only committed memberships (docs/internals/protocol/membership.md#membership).
 //!
 //! A node that joins begins with the leader's report. That report has the addresses which members
-//! have proved, also before the log has them (§7.14), and it may lack their host names.
+//! have proved, also before the log has them
+//! (docs/internals/protocol/networks.md#members-that-move), and it may lack their host names.
 
 use std::collections::BTreeMap;
 

@@ -88,8 +88,7 @@ impl Exchanges {
 /// Returns a number that changes when a node fetches, stores, commits or executes anything new,
 /// accepts a direct read, or gives up fetching a body.
 ///
-/// Giving up counts because a leader may do so for one forwarded request
-/// id after another.
+/// Giving up counts because a leader may do so for one forwarded request id after another.
 fn progress(node: &Node) -> u64 {
     let (consensus, counters) = (node.consensus(), node.counters());
     consensus.log().last()

@@ -1,6 +1,6 @@
-//! An operation that its client has abandoned takes no effect (protocol.md §3.3). Each entry of a
-//! session names the lowest seq that the client still waits for. A late copy of an operation below
-//! it must not undo later operations.
+//! An operation that its client has abandoned takes no effect
+//! (docs/internals/protocol/sessions.md). Each entry of a session names the lowest seq that the
+//! client still waits for. A late copy of an operation below it must not undo later operations.
 
 use std::collections::BTreeMap;
 

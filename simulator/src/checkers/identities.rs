@@ -1,5 +1,5 @@
 //! Checks that a process does not take a member identity whose votes or acknowledgements it may
-//! have forgotten (protocol.md §7.5).
+//! have forgotten (docs/internals/protocol/restart.md).
 //!
 //! - A process without a store does not take an identity that has been in use.
 //! - Once a store is known to be stale (rolled back), every process that starts on it knows that

@@ -1,5 +1,5 @@
 //! Raft's leader completeness: the log of every later leader contains all committed entries
-//! (protocol.md §6.1).
+//! (docs/internals/protocol/invariants.md#rafts-guarantees).
 
 use std::collections::BTreeMap;
 

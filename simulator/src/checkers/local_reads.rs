@@ -1,6 +1,6 @@
-//! Checks the local reads of one process (protocol.md §5.13). A read sees a state of its position's
-//! cluster, at or after that position, and no earlier one than a read before it. It ends by its
-//! deadline.
+//! Checks the local reads of one process (docs/internals/protocol/services.md#local-reads). A read
+//! sees a state of its position's cluster, at or after that position, and no earlier one than a
+//! read before it. It ends by its deadline.
 //!
 //! This checker looks only at where in the log a read runs. That the state there is committed
 //! follows from [`super::same_log`] and [`super::same_state`], and the swarm replays the log to
@@ -59,7 +59,7 @@ impl LocalReads {
             }
             Output::Timeout(wakes_at, _) => {
                 if let Some(read) = self.pending.values().find(|read| read.deadline < *wakes_at) {
-                    let rule = "a local read ends by its deadline (protocol.md §5.13)";
+                    let rule = "a local read ends by its deadline (docs/internals/protocol/services.md#local-reads)";
                     return Err(broken(node, rule, format!("sleeps until {wakes_at:?} with {read:?}")));
                 }
             }
@@ -84,13 +84,13 @@ impl LocalReads {
         let state = Position::new(applier.settings().cluster, applier.applied());
         let is_whole = applier.is_at_index() && applier.halted().is_none();
         if !is_whole || !state.cluster().agrees_with(after.cluster()) || state.index() < after.index() {
-            let rule = "a local read sees the state after a whole entry, at or after its position (protocol.md §5.13)";
+            let rule = "a local read sees the state after a whole entry, at or after its position (docs/internals/protocol/services.md#local-reads)";
             return Err(broken(node, rule, format!("reads at {state} for the position {after}")));
         }
 
         let earlier = std::mem::replace(&mut self.newest, state);
         if state < earlier {
-            let rule = "the local reads of a node never go back in the log (protocol.md §5.13)";
+            let rule = "the local reads of a node never go back in the log (docs/internals/protocol/services.md#local-reads)";
             return Err(broken(node, rule, format!("reads at {state} after {earlier}")));
         }
         Ok(())

@@ -1,5 +1,5 @@
 //! Raft's log matching: entries with equal index and term are equal, and so are all entries before
-//! them (protocol.md §6.1).
+//! them (docs/internals/protocol/invariants.md#rafts-guarantees).
 
 use std::collections::BTreeMap;
 

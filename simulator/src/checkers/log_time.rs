@@ -1,5 +1,6 @@
 //! Log time never decreases, also when the leader changes. It continues from the last entry by the
-//! time that has passed on the leader's own clock since its election (protocol.md §3.3).
+//! time that has passed on the leader's own clock since its election
+//! (docs/internals/protocol/sessions.md).
 
 use hovercraft_core::LogIndex;
 use hovercraft_core::log::entry::{Entry, EntryKind};

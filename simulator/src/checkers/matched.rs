@@ -1,6 +1,7 @@
-//! A follower acknowledges in a term only entries that the leader of that term has (protocol.md
-//! §5.5, §6.6). A wrong acknowledgement loses a write only if the quorum depends on it, which is
-//! rare.
+//! A follower acknowledges in a term only entries that the leader of that term has
+//! (docs/internals/protocol/normal-case.md#acknowledgement,
+//! docs/internals/protocol/invariants.md#notices-commit-only-verified-entries). A wrong
+//! acknowledgement loses a write only if the quorum depends on it, which is rare.
 
 use std::collections::BTreeMap;
 
@@ -38,7 +39,8 @@ impl Matched {
         }
     }
 
-    /// Checks that a node in `term` may remove its entry at `index`, which is of the term `removed`.
+    /// Checks that a node in `term` may remove its entry at `index`, which is of the term
+    /// `removed`.
     ///
     /// # Errors
     /// The leader has that entry, and may have counted this node for it.
@@ -46,7 +48,7 @@ impl Matched {
         if self.term_at(term, index) != Some(removed) {
             return Ok(());
         }
-        let rule = "a follower keeps the entries that its leader has (protocol.md §6.2, §7.4)";
+        let rule = "a follower keeps the entries that its leader has (docs/internals/protocol/invariants.md#no-acknowledgement-without-the-body, docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins)";
         Err(Violation::RuleBroken {
             rule,
             node,

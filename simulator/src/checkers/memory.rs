@@ -1,4 +1,4 @@
-//! Everything is bounded (protocol.md §6.11).
+//! Everything is bounded (docs/internals/protocol/invariants.md#everything-is-bounded).
 
 use hovercraft_core::{Limits, Node, NodeId};
 

@@ -1,11 +1,11 @@
 //! Invariants of the protocol, checked at every step of a run: one file for each invariant of
-//! protocol.md §6.
+//! docs/internals/protocol/invariants.md.
 //!
 //! A checker receives plain facts and returns a [`Violation`] or nothing. It never panics and never
 //! decides how to react to a violation. [`Checkers`] passes each fact to the checkers that need it;
 //! [`crate::World`] supplies the facts when they arise.
 //!
-//! | §6 | invariant | checker |
+//! | docs/internals/protocol/invariants.md | invariant | checker |
 //! |---|---|---|
 //! | 1 | at most one leader per term | [`one_leader`] |
 //! | 1 | one vote per node and term; a node's term never decreases | [`votes`] |
@@ -31,7 +31,7 @@
 //! | 8 | every operation takes effect at most once | [`at_most_once`] |
 //! | 8 | an operation that its client has abandoned takes no effect | [`fence`] |
 //! | 8 | an entry states what its client has stated | [`stated`] |
-//! | 8 | sessions open, execute, refuse and end as §3.3 says | [`session_model`] |
+//! | 8 | sessions open, execute, refuse and end as docs/internals/protocol/sessions.md says | [`session_model`] |
 //! | 8 | a request without a session is ordered once while nodes remember it | [`plain_once`] |
 //! | 8 | log time never decreases | [`log_time`] |
 //! | 8 | session tables, cached replies and expiry depend only on the log: hashes | [`same_state`] |
@@ -85,9 +85,9 @@
 //!
 //! [`self_check`] lets each core check the invariants of its own data.
 //!
-//! §6.12 (no bytes from the network make a node panic) has no checker. Every
-//! [`crate::NetworkConfig`] can corrupt datagrams, and a panic ends a run of the [`crate::swarm`]
-//! with a verdict of its own.
+//! docs/internals/protocol/invariants.md#no-panics-on-network-input (no bytes from the network make
+//! a node panic) has no checker. Every [`crate::NetworkConfig`] can corrupt datagrams, and a panic
+//! ends a run of the [`crate::swarm`] with a verdict of its own.
 //!
 //! [`elected`], [`pre_vote`] and [`verified`] count majorities. They use the memberships in the log
 //! of the node under test, and both halves of a joint membership. They count identities, so another
@@ -383,8 +383,8 @@ impl Checkers {
         self.same_state.distrusts(node, changed.index())
     }
 
-    /// Checks the identity that a newly added node stores. Its process may die before the node runs,
-    /// and the next process then takes the identity for an old one.
+    /// Checks the identity that a newly added node stores. Its process may die before the node
+    /// runs, and the next process then takes the identity for an old one.
     ///
     /// # Errors
     /// See [`epochs`].
@@ -423,8 +423,8 @@ impl Checkers {
         self.stated.executed()
     }
 
-    /// Continues with `new` checkers, because a cluster from a backup at `index` replaces `cluster`.
-    /// Returns the checkers of the replaced cluster.
+    /// Continues with `new` checkers, because a cluster from a backup at `index` replaces
+    /// `cluster`. Returns the checkers of the replaced cluster.
     pub(crate) fn restore(&mut self, mut new: Self, cluster: ClusterId, index: LogIndex) -> Self {
         new.stated = self.stated.successor(cluster);
         new.archived = std::mem::take(&mut self.archived);
@@ -607,7 +607,8 @@ impl Checkers {
         if part.is_last { self.check_hash(id, index, applier) } else { Ok(()) }
     }
 
-    /// Records the state after an operation, if it completes its entry and the world has an archiver.
+    /// Records the state after an operation, if it completes its entry and the world has an
+    /// archiver.
     pub(crate) fn record_state(&mut self, node: &Node, operation: &Committed, applier: &mut Applier) {
         if self.records_states && operation.part.is_last {
             let term = node.consensus().log().term_at(operation.index);

@@ -1,6 +1,7 @@
-//! Checks the effect of a notice, a message with a commit index but no entries (protocol.md §6.6).
-//! It may commit only up to verified(T), the highest index that the follower has accepted by an
-//! Append of this term. It must not raise that index.
+//! Checks the effect of a notice, a message with a commit index but no entries
+//! (docs/internals/protocol/invariants.md#notices-commit-only-verified-entries). It may commit only
+//! up to verified(T), the highest index that the follower has accepted by an Append of this term.
+//! It must not raise that index.
 //!
 //! A mistake here commits a wrong entry only if the follower's log diverges just then, which is
 //! rare. So this checker compares the follower's state before and after each notice.

@@ -1,4 +1,5 @@
-//! Raft's election safety: at most one leader per term (protocol.md §6.1).
+//! Raft's election safety: at most one leader per term
+//! (docs/internals/protocol/invariants.md#rafts-guarantees).
 
 use std::collections::BTreeMap;
 

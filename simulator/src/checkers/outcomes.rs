@@ -1,4 +1,5 @@
-//! A client reports only the outcomes that its packets justify (protocol.md §3.2 to §3.5).
+//! A client reports only the outcomes that its packets justify
+//! (docs/internals/protocol/wire.md#multi-packet-messages to docs/internals/protocol/keys.md).
 //!
 //! - An outcome that a node decides is that of the datagram that has just arrived. This datagram
 //!   names the operation and its cluster.
@@ -84,8 +85,9 @@ impl Outcomes {
         self.arrived = Some((from, packet.clone()));
     }
 
-    /// Checks the client's `position` at a completion, before that is passed to [`ended`](Self::ended).
-    /// [`super::replies`] checks that the nodes name the right entry in each response.
+    /// Checks the client's `position` at a completion, before that is passed to
+    /// [`ended`](Self::ended). [`super::replies`] checks that the nodes name the right entry in
+    /// each response.
     ///
     /// # Errors
     /// The operation was executed, but a replica at `position` need not have executed it.

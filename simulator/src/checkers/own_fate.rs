@@ -1,5 +1,5 @@
 //! Checks that a client treats each operation individually, even when it bundles several into one
-//! request (protocol.md §3.8).
+//! request (docs/internals/protocol/bundles.md).
 //!
 //! - An operation ends by its own deadline.
 //! - No packet has an operation that has ended, or a body other than the submitted one.

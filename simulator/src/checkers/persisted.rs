@@ -1,6 +1,8 @@
-//! A node persists its state before other nodes rely on it (protocol.md §6.1, §6.2). It persists
-//! term and vote before it sends a vote or a request for votes, and entries before it acknowledges
-//! or counts them.
+//! A node persists its state before other nodes rely on it
+//! (docs/internals/protocol/invariants.md#rafts-guarantees,
+//! docs/internals/protocol/invariants.md#no-acknowledgement-without-the-body). It persists term and
+//! vote before it sends a vote or a request for votes, and entries before it acknowledges or counts
+//! them.
 
 use hovercraft_core::message::{Installed, Message};
 use hovercraft_core::storage::{HardState, Terms};
@@ -55,7 +57,8 @@ pub fn counted(node: NodeId, index: LogIndex, term: Option<Term>, safe: Option<T
 ///
 /// # Errors
 /// After a crash the journal would not show that the node has acknowledged the entries in the
-/// snapshot. If the snapshot is damaged then, the node votes without them (protocol.md §7.4).
+/// snapshot. If the snapshot is damaged then, the node votes without them
+/// (docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins).
 pub fn installed(node: NodeId, Installed { index, term }: Installed, safe: &Terms) -> Result {
     if index < safe.base().0 { Ok(()) } else { counted(node, index, Some(term), safe.term_at(index)) }
 }

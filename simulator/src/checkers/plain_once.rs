@@ -1,5 +1,6 @@
 //! A write without a session is ordered once, however many copies of it are in the network. Nodes
-//! remember such writes for a while, and so does the next leader (protocol.md §3.3).
+//! remember such writes for a while, and so does the next leader
+//! (docs/internals/protocol/sessions.md).
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

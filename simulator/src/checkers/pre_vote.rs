@@ -1,6 +1,7 @@
-//! A node that cannot win an election does not disturb the group (protocol.md §7.7). A node
-//! requests votes only if it is a voter and a majority has granted it a pre-vote, or if the leader
-//! told it to campaign.
+//! A node that cannot win an election does not disturb the group
+//! (docs/internals/protocol/elections.md#partition-pause-asymmetric-loss). A node requests votes
+//! only if it is a voter and a majority has granted it a pre-vote, or if the leader told it to
+//! campaign.
 //!
 //! The majority is that of the membership in its log when it becomes a candidate. The request may
 //! leave much later, because the node's disk must store its vote first.

@@ -1,5 +1,6 @@
 //! The quota refuses only writes that the service does not allow above it, and no replica executes
-//! them (protocol.md §7.20). [`super::read_only`] checks that they leave the state unchanged.
+//! them (docs/internals/protocol/upgrades.md#quota). [`super::read_only`] checks that they leave
+//! the state unchanged.
 
 use hovercraft_core::Node;
 use hovercraft_core::applier::{Applier, Committed, Effect};
@@ -19,9 +20,9 @@ pub(super) fn applied(node: &Node, operation: &Committed, effect: Effect, applie
     let is_refused = entry.request.is_refused;
     let is_allowed = entry.read_only || applier.service().quota_filter()(applier.settings().service_version(), body);
     let rule = if is_refused && effect == Effect::Wrote {
-        "no replica executes a write that the leader has refused (protocol.md §7.20)"
+        "no replica executes a write that the leader has refused (docs/internals/protocol/upgrades.md#quota)"
     } else if has_ordered && is_refused == is_allowed {
-        "the quota refuses exactly the writes that the service does not allow (protocol.md §7.20)"
+        "the quota refuses exactly the writes that the service does not allow (docs/internals/protocol/upgrades.md#quota)"
     } else {
         return Ok(());
     };

@@ -1,5 +1,5 @@
 //! The service decides from the body alone what is a read. A read changes nothing and runs on its
-//! replier only (protocol.md §6.3).
+//! replier only (docs/internals/protocol/invariants.md#the-service-classifies-requests).
 
 use std::collections::BTreeMap;
 

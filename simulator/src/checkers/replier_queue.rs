@@ -1,6 +1,7 @@
 //! Checks that, in one leader's term, no node is the replier (the node chosen to reply) of more
-//! than B operations that it has not reported as applied (protocol.md §6.5). The newest bundle
-//! needs room only for its first operation (§3.8).
+//! than B operations that it has not reported as applied
+//! (docs/internals/protocol/invariants.md#bounded-queues). The newest bundle needs room only for
+//! its first operation (docs/internals/protocol/bundles.md).
 //!
 //! The checker counts from the leader's log and from the acknowledgements that reached the leader,
 //! not from the leader's own counts. Entries that the leader inherited from earlier terms do not
@@ -75,7 +76,7 @@ impl ReplierQueue {
     }
 
     /// Removes the queues of nodes that are no longer repliers: the leader does not wait for them
-    /// any longer (protocol.md §7.6).
+    /// any longer (docs/internals/protocol/membership.md#membership).
     pub fn retain_repliers(&mut self, leader: NodeId, is_one: impl Fn(NodeId) -> bool) {
         if let Some(leading) = self.leaders.get_mut(&leader) {
             leading.owed.retain(|node, _| is_one(*node));

@@ -1,4 +1,6 @@
-//! An applier sends exactly the replies that its work demands (protocol.md §3.3, §5.7, §7.8).
+//! An applier sends exactly the replies that its work demands (docs/internals/protocol/sessions.md,
+//! docs/internals/protocol/normal-case.md#apply-and-reply,
+//! docs/internals/protocol/loss.md#retransmission).
 //!
 //! Clients retransmit their requests, so a missing reply or one from the wrong node only costs them
 //! time. The checker derives each response from the work, its effect and the reply of the service.

@@ -1,10 +1,11 @@
-//! A replica that continues from a snapshot behaves like the one that has taken it (protocol.md
-//! §7.4, §6.10).
+//! A replica that continues from a snapshot behaves like the one that has taken it
+//! (docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins,
+//! docs/internals/protocol/invariants.md#same-log-same-state).
 //!
-//! A second applier lags behind the original, like a follower that was away. It restores a
-//! snapshot when the original takes one, and at random indices. Then it executes the next entries
-//! too, and must send the same packets and reach the same state. So the check also covers state that
-//! both the snapshot and the state hash lack.
+//! A second applier lags behind the original, like a follower that was away. It restores a snapshot
+//! when the original takes one, and at random indices. Then it executes the next entries too, and
+//! must send the same packets and reach the same state. So the check also covers state that both
+//! the snapshot and the state hash lack.
 
 use bytes::Bytes;
 use hovercraft_core::applier::{Applier, ApplierConfig, Effect, Work};
@@ -48,8 +49,8 @@ impl Restored {
         (self.since, self.is_due) = (None, false);
     }
 
-    /// Restores the present state of the original, unless the copy follows an earlier snapshot.
-    /// No reply of the original may wait for a flush.
+    /// Restores the present state of the original, unless the copy follows an earlier snapshot. No
+    /// reply of the original may wait for a flush.
     ///
     /// # Errors
     /// The copy cannot restore the snapshot, or has another state afterwards.
@@ -74,8 +75,8 @@ impl Restored {
     /// The copy gets a different result.
     pub fn follow(&mut self, work: &Work, effect: Effect, packets: &[(Address, Bytes)], original: &Applier) -> Result {
         self.is_due = false;
-        // The address belongs to the process and not to its state. So the original still has it when
-        // it executes the entry again after a panic.
+        // The address belongs to the process and not to its state. So the original still has it
+        // when it executes the entry again after a panic.
         if matches!(work, Work::ReplyAt(..)) {
             _ = self.copy.handle(work.clone(), &mut |_, _| ());
             return Ok(());

@@ -1,4 +1,5 @@
-//! §9 Behaviour of a router, checked by the packets that reach and leave it.
+//! docs/internals/protocol/flow-control.md Behaviour of a router, checked by the packets that reach
+//! and leave it.
 //!
 //! - It forwards requests only to registered, live workers, and all packets of a request to the
 //!   same worker.
@@ -8,10 +9,10 @@
 //! - It removes a worker only if that process leaves or is silent.
 //!
 //! The checker keeps its own records, which know less than the router. A request counts as answered
-//! as soon as any FEEDBACK of its worker names it, whatever number the FEEDBACK has. It is forgotten
-//! exactly at its deadline, even while the router is paused. A packet starts no new record if the
-//! router takes it for a copy, and the worker did get that request earlier. So the records never show
-//! more unanswered requests than the router knows of.
+//! as soon as any FEEDBACK of its worker names it, whatever number the FEEDBACK has. It is
+//! forgotten exactly at its deadline, even while the router is paused. A packet starts no new
+//! record if the router takes it for a copy, and the worker did get that request earlier. So the
+//! records never show more unanswered requests than the router knows of.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;

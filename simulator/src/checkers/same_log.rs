@@ -1,5 +1,6 @@
 //! State-machine safety: every node executes the same entries in log order, with the same repliers
-//! (protocol.md §6.1, §6.4).
+//! (docs/internals/protocol/invariants.md#rafts-guarantees,
+//! docs/internals/protocol/invariants.md#the-replier-never-changes).
 
 use std::collections::BTreeMap;
 

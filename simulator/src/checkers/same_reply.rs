@@ -1,6 +1,6 @@
 //! Checks that all replies to one write are equal, including the entry that they name. Replies to a
 //! read may differ, but not if they name the same entry: each is the state at that entry
-//! (protocol.md §6.9).
+//! (docs/internals/protocol/invariants.md#consistent-replies).
 //!
 //! A read in the middle of a bundle sees the state before the later operations. A copy of it that
 //! runs as a direct read sees the state after them, and names the same entry. So such a read may
@@ -57,8 +57,8 @@ impl SameReply {
     /// Checks a packet that a node sends to a client.
     ///
     /// # Errors
-    /// The reply to a write differs from an earlier one, or the reply to a read from an earlier
-    /// one for the same entry.
+    /// The reply to a write differs from an earlier one, or the reply to a read from an earlier one
+    /// for the same entry.
     pub fn answered(&mut self, node: NodeId, packet: &Bytes) -> Result {
         bundles::operations(packet).try_for_each(|(header, payload)| self.replies(node, &header, payload))
     }

@@ -1,5 +1,6 @@
 //! Equal logs lead to equal states: the hashes of service and session table agree at equal indices
-//! (protocol.md §6.10). Programs of different versions may hash an equal state differently (§7.13).
+//! (docs/internals/protocol/invariants.md#same-log-same-state). Programs of different versions may
+//! hash an equal state differently (docs/internals/protocol/divergence.md#replicas-that-differ).
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -57,8 +58,8 @@ impl SameState {
         if self.quarantined.contains(&node) { Err(Violation::DivergedWorks { node }) } else { Ok(()) }
     }
 
-    /// Checks that a node has a reason to consider its own state at `index` wrong (protocol.md
-    /// §7.13).
+    /// Checks that a node has a reason to consider its own state at `index` wrong
+    /// (docs/internals/protocol/divergence.md#replicas-that-differ).
     ///
     /// # Errors
     /// It has none: no scenario has damaged a state, and faults have spared this node and damaged

@@ -1,5 +1,5 @@
-//! The promises of the protectors (protocol.md §3.5), checked for each packet that a protector
-//! seals or passes on:
+//! The promises of the protectors (docs/internals/protocol/keys.md), checked for each packet that a
+//! protector seals or passes on:
 //!
 //! - No two packets have the same key, salt and number, and no body is readable.
 //! - A protector passes on only packets that a protector has sealed, and only unaltered.

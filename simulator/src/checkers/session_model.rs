@@ -1,6 +1,6 @@
-//! The session table decides as protocol.md §3.3 says. This is a second, simple implementation of
-//! these rules. It reads the log, and predicts the effect of every entry, the contents of the table,
-//! and the callbacks of the service.
+//! The session table decides as docs/internals/protocol/sessions.md says. This is a second, simple
+//! implementation of these rules. It reads the log, and predicts the effect of every entry, the
+//! contents of the table, and the callbacks of the service.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -126,9 +126,9 @@ impl SessionModel {
         });
     }
 
-    /// Checks the effect of an entry that a node has executed. `body` is that of the entry.
-    /// Only the first execution at each place counts; [`super::at_most_once`] checks that other
-    /// nodes reach the same effect.
+    /// Checks the effect of an entry that a node has executed. `body` is that of the entry. Only
+    /// the first execution at each place counts; [`super::at_most_once`] checks that other nodes
+    /// reach the same effect.
     ///
     /// # Errors
     /// The entry had another effect than the rules demand.

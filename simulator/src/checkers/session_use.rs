@@ -1,4 +1,6 @@
-//! Checks that a client uses its sessions as protocol.md §3.3, §5.8, §5.10 and §5.11 say.
+//! Checks that a client uses its sessions as docs/internals/protocol/sessions.md,
+//! docs/internals/protocol/normal-case.md#direct-reads, docs/internals/protocol/services.md#events
+//! and docs/internals/protocol/services.md#session-updates say.
 //!
 //! - A session opens only with the reply to the client's latest request for one, and is abandoned
 //!   after the status EXPIRED. An application that has chosen an expiry time learns of each end.
@@ -205,8 +207,8 @@ impl SessionUse {
     }
 }
 
-/// Returns whether the client allows the nodes to answer a read without a log entry. Always false if it
-/// gives all requests that policy.
+/// Returns whether the client allows the nodes to answer a read without a log entry. Always false
+/// if it gives all requests that policy.
 fn is_direct(request: &Header, config: &ClientConfig) -> bool {
     matches!(request.policy, Policy::Fixed | Policy::LoadBalanced) && config.policy != Some(request.policy)
 }

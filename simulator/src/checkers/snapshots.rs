@@ -1,5 +1,6 @@
-//! A snapshot holds the membership, the settings, the log time and the sessionless writes of its own
-//! index (protocol.md §7.4). So does the log of a node, also after a snapshot has replaced it.
+//! A snapshot holds the membership, the settings, the log time and the sessionless writes of its
+//! own index (docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins). So does the log
+//! of a node, also after a snapshot has replaced it.
 //!
 //! The reference is the sequence of executed entries. [`super::restored`] checks the applier's part
 //! of a snapshot.
@@ -161,7 +162,8 @@ impl Snapshots {
             place.compare("membership", membership, expected)?;
         }
         if applier.settings().service_version() > 0 {
-            // A restore names the new cluster only in the metadata, until a leader completes the id.
+            // A restore names the new cluster only in the metadata, until a leader completes the
+            // id.
             let cluster = if settings.cluster.is_complete() { settings.cluster } else { applier.settings().cluster };
             place.compare("settings", &Settings { cluster, ..settings.clone() }, applier.settings())?;
         }

@@ -1,10 +1,10 @@
 //! Checks that an entry has what its client has sent: where the reply goes, and which operations
-//! the client has abandoned (protocol.md §3.3). None of that may get lost or change on the way to
-//! the leader, which may be a detour over other nodes.
+//! the client has abandoned (docs/internals/protocol/sessions.md). None of that may get lost or
+//! change on the way to the leader, which may be a detour over other nodes.
 //!
-//! A direct read has no entry. Its node must have executed every entry that any node had executed when
-//! the client sent the read (§5.8). The history shows a mistake here only if a write to the same
-//! data comes between.
+//! A direct read has no entry. Its node must have executed every entry that any node had executed
+//! when the client sent the read (docs/internals/protocol/normal-case.md#direct-reads). The history
+//! shows a mistake here only if a write to the same data comes between.
 
 use bytes::Bytes;
 use hovercraft_core::log::entry::{Entry, RequestHead};
@@ -99,8 +99,8 @@ impl Stated {
     /// `index`. `term` is the term of that entry, if known.
     ///
     /// # Errors
-    /// A later entry existed before the read. The reply is stale only if a write was acknowledged in
-    /// between, so the history of the clients hardly ever shows this.
+    /// A later entry existed before the read. The reply is stale only if a write was acknowledged
+    /// in between, so the history of the clients hardly ever shows this.
     pub fn reads(&self, node: NodeId, (term, index): (Option<Term>, LogIndex), request: &RequestHead) -> Result {
         let stated = request.session.and_then(|session| self.operations.get(&(session.client, session.seq)));
         let Some(&Statement { after, newest, .. }) = stated else { return Ok(()) };

@@ -1,4 +1,7 @@
-//! A node commits an entry only if the entry is committed (protocol.md §6.1, §6.2, §6.6).
+//! A node commits an entry only if the entry is committed
+//! (docs/internals/protocol/invariants.md#rafts-guarantees,
+//! docs/internals/protocol/invariants.md#no-acknowledgement-without-the-body,
+//! docs/internals/protocol/invariants.md#notices-commit-only-verified-entries).
 //!
 //! The first node to commit an index needs a majority that has persisted that entry. A majority
 //! must also have persisted an entry of the current term, at this index or a later one. The later
@@ -55,7 +58,7 @@ impl Verified {
         if index <= self.last || self.holders.get(&(index, term)).is_some_and(|held| held.contains(&follower)) {
             return Ok(());
         }
-        let rule = "a leader counts only what a follower has persisted (protocol.md §6.2)";
+        let rule = "a leader counts only what a follower has persisted (docs/internals/protocol/invariants.md#no-acknowledgement-without-the-body)";
         let what = format!("counts {follower:?} for entry {index} of term {term}");
         Err(Violation::RuleBroken { rule, node: leader, what })
     }

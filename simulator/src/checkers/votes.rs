@@ -1,13 +1,14 @@
-//! One vote per node and term, and terms that never decrease (protocol.md §6.1). Another
-//! incarnation of a node is a different node.
+//! One vote per node and term, and terms that never decrease
+//! (docs/internals/protocol/invariants.md#rafts-guarantees). Another incarnation of a node is a
+//! different node.
 //!
 //! A process may lose what it knows, but not what it has *promised*. A node that restarts with its
 //! storage is bound by all votes that it ever gave, including those for itself. Its term is at
 //! least that of the last vote.
 //!
-//! A process that restarts without storage is not the same node, and other nodes ignore it (§7.5).
-//! If they did not, [`super::one_leader`] and [`super::leader_completeness`] would find the
-//! consequences.
+//! A process that restarts without storage is not the same node, and other nodes ignore it
+//! (docs/internals/protocol/restart.md). If they did not, [`super::one_leader`] and
+//! [`super::leader_completeness`] would find the consequences.
 
 use std::collections::BTreeMap;
 

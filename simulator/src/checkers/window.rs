@@ -1,6 +1,7 @@
 //! Checks that at most P entries (the leader's window) are proposed and not yet applied
-//! (protocol.md §6.5). Entries that a leader inherited do not count, because it did not propose
-//! them. Neither do entries that are not requests: they are few and no client waits for them.
+//! (docs/internals/protocol/invariants.md#bounded-queues). Entries that a leader inherited do not
+//! count, because it did not propose them. Neither do entries that are not requests: they are few
+//! and no client waits for them.
 
 use hovercraft_core::{LogIndex, NodeId, Term};
 

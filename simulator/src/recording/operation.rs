@@ -21,8 +21,8 @@ pub struct Operation {
     pub end: Option<(Instant, Completion)>,
 }
 
-/// Returns the name of an outcome: `ok`, `not executed`, `unknown`, `expired`, `cluster
-/// replaced`, `too large`, `reply gone`, `service error`.
+/// Returns the name of an outcome: `ok`, `not executed`, `unknown`, `expired`, `cluster replaced`,
+/// `too large`, `reply gone`, `service error`.
 pub fn outcome_name(outcome: &Outcome) -> &'static str {
     match outcome {
         Outcome::Ok(_) => "ok",

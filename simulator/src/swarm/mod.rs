@@ -1,8 +1,8 @@
 //! Randomised runs. A seed determines cluster, limits, workload and faults ([`Options`]).
 //!
 //! A run has three phases. During the faults only safety is checked. Then the faults end, and a
-//! majority must recover and answer all clients. In the third phase the cluster must work as well as
-//! a new one, and survive the end of its leader. [`FurtherPhases`] may follow.
+//! majority must recover and answer all clients. In the third phase the cluster must work as well
+//! as a new one, and survive the end of its leader. [`FurtherPhases`] may follow.
 //!
 //! Each of these modules depends only on those before it:
 //!

@@ -11,8 +11,8 @@ use super::report::Report;
 use super::service::plan::{Plan, Texts};
 use crate::recording::{Recording, RecordingConfig};
 
-/// A [`Check`](crate::Check) without the type of its service. The commands of `sim` work with it, so
-/// they are the same for every program.
+/// A [`Check`](crate::Check) without the type of its service. The commands of `sim` work with it,
+/// so they are the same for every program.
 #[derive(Clone)]
 pub struct Simulation {
     plan: Arc<Plan>,
@@ -61,7 +61,8 @@ impl Simulation {
         self.run_options(case, &options, Some(recording))
     }
 
-    /// Executes a run with `options` in place of those of the case. Records it if `recording` is set.
+    /// Executes a run with `options` in place of those of the case. Records it if `recording` is
+    /// set.
     pub fn run_options(
         &self,
         case: &Case,

@@ -1,8 +1,8 @@
 //! The terminal of an operator. It runs the real commands ([`hovercraft_admin::operator`]) over the
 //! simulated network, one at a time.
 //!
-//! The host of a terminal is a client of the world, so its datagrams meet all faults of the network.
-//! Each command is a new process, whose configuration lists all hosts.
+//! The host of a terminal is a client of the world, so its datagrams meet all faults of the
+//! network. Each command is a new process, whose configuration lists all hosts.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -23,8 +23,8 @@ use crate::World;
 /// for people, and the faults of most runs last less than half a second.
 const SPEED: u32 = 5;
 
-/// Time limit of a command that must succeed. No run reaches it, so a command that hangs counts as a
-/// cluster that does not recover.
+/// Time limit of a command that must succeed. No run reaches it, so a command that hangs counts as
+/// a cluster that does not recover.
 pub const UNLIMITED: Duration = Duration::from_secs(3600);
 
 /// Time limit of a command that may fail, on the clock of the command.

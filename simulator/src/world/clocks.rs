@@ -48,9 +48,9 @@ impl<'a> ClocksMut<'a> {
         self.change(party, |clock, now| clock.jump(now, by));
     }
 
-    /// Lets time pass without simulating it: all clocks jump ahead together, and so does the time of
-    /// day. [`World::now`](crate::World::now) stays the same, so datagrams and disks take as long as
-    /// before.
+    /// Lets time pass without simulating it: all clocks jump ahead together, and so does the time
+    /// of day. [`World::now`](crate::World::now) stays the same, so datagrams and disks take as
+    /// long as before.
     pub fn leap(&mut self, by: Duration) {
         self.cx.observer.faults_mut().leaps += 1;
         self.cx.record(EventKind::Leap { by });
@@ -79,8 +79,8 @@ impl<'a> ClocksMut<'a> {
         }
     }
 
-    /// Handles the scheduled wake-up event `number` of a party's timer. Returns whether the deadline
-    /// of the party has come.
+    /// Handles the scheduled wake-up event `number` of a party's timer. Returns whether the
+    /// deadline of the party has come.
     pub(super) fn ring(&mut self, party: Party, number: u64) -> bool {
         let now = self.cx.now();
         let Some(timer) = self.timer(party) else { return false };

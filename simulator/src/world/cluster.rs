@@ -40,7 +40,8 @@ impl<'a> ClusterMut<'a> {
         Self { nodes, clients, fabric, cx }
     }
 
-    // Commands for the leader (protocol.md §7.5, §7.6).
+    // Commands for the leader (docs/internals/protocol/restart.md,
+    // docs/internals/protocol/membership.md#membership).
 
     /// Runs a command on the leader.
     ///
@@ -111,7 +112,8 @@ impl<'a> ClusterMut<'a> {
         self.command(|node, now| node.request_transfer(now, to.map(NodeId)))
     }
 
-    // New clusters (protocol.md §3.7). Each begins a timeline with checkers of its own.
+    // New clusters (docs/internals/protocol/clusters.md#timelines). Each begins a timeline with
+    // checkers of its own.
 
     /// Records an operator command that permits one new cluster to be founded; see
     /// [`checkers::clusters`](crate::checkers::clusters).
@@ -176,7 +178,7 @@ impl<'a> ClusterMut<'a> {
         self.cx.checkers.get(1).map_or(0, Checkers::executed)
     }
 
-    // Key files (protocol.md §3.5).
+    // Key files (docs/internals/protocol/keys.md).
 
     /// Gives a machine its part of the operator's present key file; see
     /// [`Seals::rotate`](super::Seals::rotate). A node reads the file at its next start, and every

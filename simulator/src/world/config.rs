@@ -37,8 +37,8 @@ pub struct WorldConfig {
     pub spares: u16,
     /// The options and faults of the first start of the initial members.
     pub launch: Launch,
-    /// Whether the first nodes wait until an operator runs `cluster init`. Otherwise that command has
-    /// reached each of them before its first launch.
+    /// Whether the first nodes wait until an operator runs `cluster init`. Otherwise that command
+    /// has reached each of them before its first launch.
     pub waits_for_init: bool,
     /// The hosts whose data still belongs to an old cluster, which a restore or a recovery has
     /// replaced. The world fills this in.
@@ -46,8 +46,8 @@ pub struct WorldConfig {
     /// Number of hosts for aggregators. One aggregator runs from the start, on the first of them.
     /// Only mode `hovercraft++` uses aggregators.
     ///
-    /// All aggregators have the same address, and each receives the datagrams sent there. Several run
-    /// if an operator has started a second process while the first was only cut off or paused.
+    /// All aggregators have the same address, and each receives the datagrams sent there. Several
+    /// run if an operator has started a second process while the first was only cut off or paused.
     pub aggregators: u16,
     /// The gateway, if any; clients then send to it. The world fills in nodes and receivers.
     pub gateway: Option<GatewayConfig>,
@@ -111,8 +111,9 @@ pub struct WorldConfig {
     /// applier's progress as late as a real apply thread does. And it may check after each step
     /// that its node has forgotten no work.
     pub varied_drivers: bool,
-    /// Whether each process gets a copy of its applier that is [restored](crate::checkers::restored)
-    /// from snapshots. The copy's service is created with the node id 0, and must be deterministic.
+    /// Whether each process gets a copy of its applier that is
+    /// [restored](crate::checkers::restored) from snapshots. The copy's service is created with the
+    /// node id 0, and must be deterministic.
     pub restores: bool,
     /// Whether a panic of the service halts the applier instead of ending the run. It is the
     /// initial value of [`HostSettings::may_halt`](super::HostSettings::may_halt) on all hosts.
@@ -120,8 +121,8 @@ pub struct WorldConfig {
     /// Whether the checkers run. Some of them read all sessions for each entry, so a measurement
     /// with thousands of clients does without them.
     pub checks: bool,
-    /// Whether a violated invariant ends the run ([`Observer::violation`](super::Observer::violation)).
-    /// Otherwise it panics.
+    /// Whether a violated invariant ends the run
+    /// ([`Observer::violation`](super::Observer::violation)). Otherwise it panics.
     pub collect: bool,
     /// Settings of the recording ([`World::take_recording`](crate::World::take_recording)); `None`
     /// records nothing.

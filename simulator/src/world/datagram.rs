@@ -29,7 +29,8 @@ pub(crate) struct Datagram {
 }
 
 impl Datagram {
-    /// Creates a datagram that `sender` sends from the address `from` to the party `to` at `address`.
+    /// Creates a datagram that `sender` sends from the address `from` to the party `to` at
+    /// `address`.
     pub(super) fn new(
         now: Instant,
         (sender, from): (Party, Address),

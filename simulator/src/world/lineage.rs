@@ -1,4 +1,5 @@
-//! The clusters of a world, which replace each other (protocol.md §3.7, §7.5).
+//! The clusters of a world, which replace each other
+//! (docs/internals/protocol/clusters.md#timelines, docs/internals/protocol/restart.md).
 
 use hovercraft_core::{ClusterId, Node, NodeId};
 

@@ -1,9 +1,9 @@
 //! A virtual world. It runs the real cores of nodes, appliers and clients in virtual time on an
 //! unreliable network. One seed determines everything.
 //!
-//! [`World`] runs the event loop, and gives access to its parts. To change a part, ask for a handle.
-//! It borrows the world for a moment, because a process that acts also sends datagrams, schedules
-//! events and is checked. For example, `world.node_mut(2).kill()` kills a node, and
+//! [`World`] runs the event loop, and gives access to its parts. To change a part, ask for a
+//! handle. It borrows the world for a moment, because a process that acts also sends datagrams,
+//! schedules events and is checked. For example, `world.node_mut(2).kill()` kills a node, and
 //! `world.network_mut().heal()` ends all partitions.
 //!
 //! | Subject | To read | To change |
@@ -415,7 +415,8 @@ impl World {
         self.aggregators.get(usize::from(number))?.core()
     }
 
-    /// Returns a handle for the aggregator on one of the [hosts for them](WorldConfig::aggregators).
+    /// Returns a handle for the aggregator on one of the [hosts for
+    /// them](WorldConfig::aggregators).
     pub fn aggregator_mut(&mut self, number: u16) -> AggregatorMut<'_> {
         AggregatorMut::new(number, &mut self.aggregators[usize::from(number)], &mut self.fabric, &mut self.cx)
     }

@@ -19,9 +19,9 @@
 //!
 //! The first four modules make the decisions and are pure; the others do I/O. A run consists of
 //! rounds. In each round, faults happen for some seconds; then everything is healed. Within
-//! [`HANG`], every client must get replies again, the membership must become stable,
-//! and all replicas must reach the same state. Then every key of the round is read once more, and
-//! the history is checked. At the end of the run, the keys of all rounds are read again.
+//! [`HANG`], every client must get replies again, the membership must become stable, and all
+//! replicas must reach the same state. Then every key of the round is read once more, and the
+//! history is checked. At the end of the run, the keys of all rounds are read again.
 //!
 //! The schedule is the same for the same seed. The leader at a given moment and the speed of the
 //! machine are not. So a seed reproduces the kind of failure, not the exact run.

@@ -1,9 +1,9 @@
 //! Datagram loss between hosts, as nftables rules.
 //!
-//! The rules are on the bridge, because the firewall of a host does not see the datagrams that bypass
-//! its kernel. Every rule drops datagrams on their way *to* a host, selected by their sender. So both
-//! directions of a link are independent, and so are multicast and unicast. The third byte of an address
-//! is ignored, so a rule follows a host that moves.
+//! The rules are on the bridge, because the firewall of a host does not see the datagrams that
+//! bypass its kernel. Every rule drops datagrams on their way *to* a host, selected by their
+//! sender. So both directions of a link are independent, and so are multicast and unicast. The
+//! third byte of an address is ignored, so a rule follows a host that moves.
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -90,8 +90,8 @@ impl Links {
     }
 }
 
-/// Number of multicast and unicast datagrams that nftables dropped, parsed from the output of `nft
-/// list counters`.
+/// Number of multicast and unicast datagrams that nftables dropped, parsed from the output of
+/// `nft list counters`.
 pub fn dropped(listing: &str) -> (u64, u64) {
     let (mut multicast, mut unicast) = (0, 0);
     let mut words = listing.split_whitespace();

@@ -59,7 +59,8 @@ pub fn namespace_command() -> Result<Vec<OsString>, String> {
     Err(format!("the system does not permit network namespaces: {why}"))
 }
 
-/// Checks that this process may use the `xdp` datapath, by attaching to an interface in a new namespace.
+/// Checks that this process may use the `xdp` datapath, by attaching to an interface in a new
+/// namespace.
 ///
 /// # Errors
 /// What is missing.
@@ -253,8 +254,8 @@ impl Namespaces {
             Delays::None => return Err(io::Error::other("the kernel has no ifb, or neither netem nor tbf")),
         };
 
-        // Only outgoing frames can be queued, so those that arrive at the port take a detour through an
-        // ifb device. That stays after the fault, and counts them.
+        // Only outgoing frames can be queued, so those that arrive at the port take a detour
+        // through an ifb device. That stays after the fault, and counts them.
         let port = self.network.port(host);
         let detour = detour(host);
         sh(&format!(

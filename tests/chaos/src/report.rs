@@ -14,8 +14,8 @@ use super::setup::Setup;
 
 /// Maximum number of violations to print. The first ones are the most useful.
 pub const SHOWN_MAX: usize = 20;
-/// Number of losses and partitions of which at least one must drop a datagram. A single one may rightly
-/// match nothing, such as a loss of multicast in a cluster that sends none.
+/// Number of losses and partitions of which at least one must drop a datagram. A single one may
+/// rightly match nothing, such as a loss of multicast in a cluster that sends none.
 const CUTS_WITH_EFFECT: u64 = 10;
 /// The same for delays. A single one may hit a node that is paused.
 const DELAYS_WITH_EFFECT: u64 = 3;

@@ -1,4 +1,5 @@
-//! Counts the datagrams of the nodes with the `xdp` datapath, to prove that a run has used their rings.
+//! Counts the datagrams of the nodes with the `xdp` datapath, to prove that a run has used their
+//! rings.
 
 use std::collections::BTreeMap;
 

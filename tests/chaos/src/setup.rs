@@ -48,7 +48,8 @@ impl Network {
         }
     }
 
-    /// Whether processes with these datapaths can use this network. A VXLAN device has no native XDP.
+    /// Whether processes with these datapaths can use this network. A VXLAN device has no native
+    /// XDP.
     pub fn supports(self, datapaths: Datapaths) -> bool {
         self != Self::Vxlan || !datapaths.has_xdp()
     }
@@ -126,8 +127,8 @@ pub struct Overrides {
 }
 
 impl Setup {
-    /// Draws the run of this seed. A given value does not change any of the drawn ones, except that a
-    /// bridge replaces a drawn network that does not [support](Network::supports) the datapaths.
+    /// Draws the run of this seed. A given value does not change any of the drawn ones, except that
+    /// a bridge replaces a drawn network that does not [support](Network::supports) the datapaths.
     pub fn draw(seed: u64, overrides: Overrides) -> Self {
         let of = |name| stream(seed, name, 0);
         let one_of = |name, count| of(name).random_range(0..count);

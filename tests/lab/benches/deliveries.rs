@@ -1,5 +1,5 @@
-//! Measures how many datagrams the simulator delivers per second on one core: `cargo bench -p
-//! hovercraft-lab --bench deliveries`.
+//! Measures how many datagrams the simulator delivers per second on one core:
+//! `cargo bench -p hovercraft-lab --bench deliveries`.
 //!
 //! Time is the processor time of this process, so other load on the machine matters little. The
 //! argument is the number of deliveries per measurement in millions (default 1). Memory use is

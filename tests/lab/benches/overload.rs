@@ -5,12 +5,12 @@
 //! cargo bench -p hovercraft-lab --bench overload -- 200c,100us,x3 10000c,50ms
 //! ```
 //!
-//! The bench runs the real cores in virtual time; see [`lab::overload`]. Three nodes need
-//! 5 µs for each datagram and 10 µs for each batch. For each row it first finds the peak in a closed
-//! loop without congestion control. Then the clients offer a multiple of the peak, whether earlier
+//! The bench runs the real cores in virtual time; see [`lab::overload`]. Three nodes need 5 µs for
+//! each datagram and 10 µs for each batch. For each row it first finds the peak in a closed loop
+//! without congestion control. Then the clients offer a multiple of the peak, whether earlier
 //! operations have been answered or not. At last they offer half the peak until the cluster is back
-//! to normal. Clients have the defaults of real ones, with bundles and direct reads, unless their row
-//! is named `unbundled` or `ordered-reads`.
+//! to normal. Clients have the defaults of real ones, with bundles and direct reads, unless their
+//! row is named `unbundled` or `ordered-reads`.
 //!
 //! The name of a row has the number of clients, the service time, the time after which clients give
 //! up, and the load. An argument selects the rows that have all of its words. A `*` marks the rows

@@ -85,8 +85,8 @@ fn short_p99(model: Model, rate: f64, class: Class, share: f64) -> f64 {
 
 /// The p99 of the waiting time in an M/G/1 queue with first come, first served, in µs.
 ///
-/// It solves the Pollaczek-Khinchine equation W(t) = 1 - ρ + λ ∫ W(t - x) P(S > x) dx in steps of
-/// 1 µs. The short service time counts as one step.
+/// It solves the Pollaczek-Khinchine equation W(t) = 1 - ρ + λ ∫ W(t - x) P(S > x) dx in steps of 1
+/// µs. The short service time counts as one step.
 fn wait_p99(rate: f64, costs: Costs) -> f64 {
     let (short_load, long_steps) = (rate * (SHORT + costs.entry).as_secs_f64(), (LONG - SHORT).as_micros() as usize);
     let long_per_step = rate * LONG_SHARE / 1e6;

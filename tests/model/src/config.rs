@@ -8,7 +8,8 @@ use crate::nodes::NodeSet;
 pub(crate) struct Config {
     /// The first voters. `n1` leads them in term 1.
     pub(crate) old_voters: NodeSet,
-    /// The voters after the membership change; the same for no change. Joining nodes start as learners.
+    /// The voters after the membership change; the same for no change. Joining nodes start as
+    /// learners.
     pub(crate) new_voters: NodeSet,
     /// The number of terms that have a leader, the first included.
     pub(crate) terms: u8,

@@ -1,7 +1,8 @@
 //! Reads without a log entry. **The nodes do not implement these yet**; they will follow this file.
 //!
-//! One read stands for all, because reads do not affect each other. It starts at the latest possible
-//! moment, when it reaches the leader, from a client or in a follower's query. Any node may answer it.
+//! One read stands for all, because reads do not affect each other. It starts at the latest
+//! possible moment, when it reaches the leader, from a client or in a follower's query. Any node
+//! may answer it.
 
 use crate::config::{Config, Mutant};
 use crate::log::{Index, Term};
@@ -31,7 +32,8 @@ pub(crate) enum Phase {
 pub(crate) enum ReadAction {
     /// A leader notes the read index, and then starts a round.
     Start { leader: NodeId },
-    /// A node acknowledges the round directly to the leader. It needs no entry and no sync for that.
+    /// A node acknowledges the round directly to the leader. It needs no entry and no sync for
+    /// that.
     Confirm { follower: NodeId, term: Term },
     /// The leader has counted a quorum, and releases the read index.
     Release,
@@ -55,7 +57,8 @@ impl Read {
                     }
                 }
 
-                // The leader counts by its latest membership, which may have changed during the round.
+                // The leader counts by its latest membership, which may have changed during the
+                // round.
                 let membership = config.halved_by(Mutant::HalfOfJointConfirms, state.sent(term).log.membership());
                 if config.is_quorum(confirmed, membership) || config.has(Mutant::ReleaseBeforeQuorum) {
                     actions.push(Action::Read(ReadAction::Release));
@@ -95,11 +98,12 @@ impl Read {
         self.phase != Phase::Released && !(leader.is_leader && leader.term == self.term)
     }
 
-    /// The oldest state from which the node `id` can answer, as the index of its last applied entry.
+    /// The oldest state from which the node `id` can answer, as the index of its last applied
+    /// entry.
     ///
-    /// The node answers once it has applied the read index, whichever entry is there by then, or any
-    /// entry of a later term. Without the second case, the read would wait forever if the next leader
-    /// has a shorter log and no writes.
+    /// The node answers once it has applied the read index, whichever entry is there by then, or
+    /// any entry of a later term. Without the second case, the read would wait forever if the next
+    /// leader has a shorter log and no writes.
     pub(crate) fn oldest_answer(&self, id: NodeId, state: &State) -> Option<Index> {
         if self.phase != Phase::Released {
             return None;

@@ -34,7 +34,8 @@ pub(crate) struct Node {
     disk: Disk,
 }
 
-/// The state that survives a restart. Until the next sync, that includes entries which the node has replaced.
+/// The state that survives a restart. Until the next sync, that includes entries which the node has
+/// replaced.
 #[derive(Clone, Copy, Default, PartialEq, Eq, Hash)]
 struct Disk {
     term: Term,
@@ -74,9 +75,11 @@ pub(crate) enum Action {
     Restart { node: NodeId },
     /// A leader counts acknowledgements, which have come directly or in an AggCommit.
     LeaderCommit { leader: NodeId, index: Index },
-    /// A follower commits because it and its leader are two of three voters (protocol.md §5.6).
+    /// A follower commits because it and its leader are two of three voters
+    /// (docs/internals/protocol/normal-case.md#commit).
     EarlyCommit { follower: NodeId, index: Index },
-    /// A follower commits what the aggregator has announced (protocol.md §8).
+    /// A follower commits what the aggregator has announced
+    /// (docs/internals/protocol/aggregator.md).
     AggCommit { follower: NodeId, index: Index },
     /// A step of a read.
     Read(ReadAction),
@@ -139,7 +142,8 @@ impl State {
         self.network.len() as Term
     }
 
-    /// The index up to which the log of `id` matches that of its leader: verified(T) of protocol.md §6.6.
+    /// The index up to which the log of `id` matches that of its leader: verified(T) of
+    /// docs/internals/protocol/invariants.md#notices-commit-only-verified-entries.
     ///
     /// A real node needs an Append to find this out. The model lets that Append arrive immediately.
     fn verified(&self, id: NodeId) -> Index {
@@ -157,7 +161,8 @@ impl State {
         if node.disk.term == node.term { self.verified(id).min(node.persisted()) } else { 0 }
     }
 
-    /// Whether `id` follows another node. A leader that has restarted does not, until the next term.
+    /// Whether `id` follows another node. A leader that has restarted does not, until the next
+    /// term.
     pub(crate) fn is_follower(&self, id: NodeId) -> bool {
         self.sent(self.node(id).term).leader != id
     }
@@ -266,7 +271,8 @@ impl State {
         }
     }
 
-    /// The highest index that `follower` can commit by itself, or 0. Mirrors `Follower::commit_early`.
+    /// The highest index that `follower` can commit by itself, or 0. Mirrors
+    /// `Follower::commit_early`.
     pub(crate) fn early_commit(&self, follower: NodeId, config: &Config) -> Index {
         let node = self.node(follower);
         let membership = node.log.membership();
@@ -282,7 +288,8 @@ impl State {
         if is_current || config.has(Mutant::EarlyCommitOfEarlierTerm) { index } else { 0 }
     }
 
-    /// The highest index that `follower` can commit by an AggCommit of its own term and epoch, or 0.
+    /// The highest index that `follower` can commit by an AggCommit of its own term and epoch,
+    /// or 0.
     pub(crate) fn agg_commit(&self, follower: NodeId, config: &Config) -> Index {
         let Node { term, log, .. } = *self.node(follower);
         let sent = self.sent(term);
@@ -292,7 +299,8 @@ impl State {
             return 0;
         }
 
-        // An acknowledgement names the epoch of its sender's log, so it covers no entry of a later one.
+        // An acknowledgement names the epoch of its sender's log, so it covers no entry of a later
+        // one.
         let is_announced = |&index: &Index| {
             sent.log.at(index) == Entry { term, membership: epoch }
                 && config.is_quorum(sent.holders(index, config), epoch)
@@ -364,7 +372,8 @@ impl State {
         node.log = entries.up_to(node.log.shared_with(&entries) + 1);
     }
 
-    /// Every node acknowledges as early as it may. That loses no behavior, because messages can be late.
+    /// Every node acknowledges as early as it may. That loses no behavior, because messages can be
+    /// late.
     fn send_acks(&mut self, config: &Config) {
         for id in config.nodes().iter() {
             let matched = self.matched(id, config);

@@ -21,7 +21,8 @@ const FAILOVER: Config = Config {
 /// Four terms are the fewest in which an entry that a majority holds can be replaced.
 const FOUR_TERMS: Config = Config { terms: 4, writes: 0, disks: Instant, ..FAILOVER };
 
-/// A follower and its leader are no majority here, so only the aggregator commits before the leader.
+/// A follower and its leader are no majority here, so only the aggregator commits before the
+/// leader.
 const FIVE_VOTERS: Config =
     Config { old_voters: NodeSet::first(5), new_voters: NodeSet::first(5), writes: 0, disks: Instant, ..FAILOVER };
 

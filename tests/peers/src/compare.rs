@@ -15,7 +15,8 @@ use crate::{chart, runtime};
 /// Compare the throughput and latency of reads and writes on three nodes.
 ///
 /// The systems take turns for several rounds. Their files are in $TMPDIR.
-/// Progress goes to stderr, and Markdown tables to stdout. The exit code is 1 if any operation failed.
+/// Progress goes to stderr, and Markdown tables to stdout. The exit code is 1 if any operation
+/// failed.
 #[derive(clap::Args, Debug)]
 pub struct Args {
     /// Path of the `hovercraft` binary. `etcd` must be on PATH.

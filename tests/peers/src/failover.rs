@@ -93,7 +93,8 @@ struct Reply {
     received: Instant,
 }
 
-/// Starts a write in each period of [`ATTEMPT`]. The offset keeps the writers from retrying together.
+/// Starts a write in each period of [`ATTEMPT`]. The offset keeps the writers from retrying
+/// together.
 async fn write_repeatedly(mut client: KvClient, offset: Duration, replies: mpsc::UnboundedSender<Reply>) {
     sleep(offset).await;
     let mut periods = tokio::time::interval(ATTEMPT);

@@ -165,8 +165,8 @@ enum Phase {
 /// The outcomes of the operations of one run.
 ///
 /// A phase lasts for a whole number of *laps*, in each of which as many operations end as are in
-/// flight. A system may answer all of them in one burst, and a fixed interval would then count
-/// too many or none.
+/// flight. A system may answer all of them in one burst, and a fixed interval would then count too
+/// many or none.
 struct Tally {
     load: Load,
     phase: Phase,

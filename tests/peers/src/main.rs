@@ -1,6 +1,7 @@
 //! Measures HovercRaft, etcd and hiqlite under the same load.
 //!
-//! docs/reference/performance/peers.md has the method, the differences that remain, and the results.
+//! docs/reference/performance/peers.md has the method, the differences that remain, and the
+//! results.
 
 mod chart;
 mod compare;

@@ -2,8 +2,8 @@
 //! it.
 //!
 //! The search for each mistake begins with the seed that is recorded for it.
-//! `HOVERCRAFT_UPDATE_SEEDS=1 cargo test -p scenarios every_mutation_is_found -- --ignored` searches
-//! without these seeds, and records new ones.
+//! `HOVERCRAFT_UPDATE_SEEDS=1 cargo test -p scenarios every_mutation_is_found -- --ignored`
+//! searches without these seeds, and records new ones.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -1,6 +1,6 @@
 //! Genuine packets of running clusters, changed in a few places and sent again from the address of
 //! their sender. Nothing may panic, whatever a member, a client or a damaged network sends
-//! (protocol.md §6.12).
+//! (docs/internals/protocol/invariants.md#no-panics-on-network-input).
 //!
 //! This reaches node, applier, client, gateway, router and aggregator. [`with_seeds`] says how to
 //! run it for hours.

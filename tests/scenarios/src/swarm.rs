@@ -79,49 +79,65 @@ fn a_snapshot_stays_until_a_slow_applier_has_installed_it() {
 #[test]
 fn recent_seeds_are_clean() {
     let seeds = [
-        // An archiver continued after a base while the clock stood still, and estimated too early times.
+        // An archiver continued after a base while the clock stood still, and estimated too early
+        // times.
         993_813_404_404,
-        // False alarm: the nodes kept only three entries, and the check took the limit that was drawn.
+        // False alarm: the nodes kept only three entries, and the check took the limit that was
+        // drawn.
         18_442_244_554_849_583_332,
-        // Room was reserved for a snapshot that was not due, so a leader was full for one tick and handed over.
+        // Room was reserved for a snapshot that was not due, so a leader was full for one tick and
+        // handed over.
         18_442_241_686_526_556_050,
         // An attacker delivered a lost datagram of `cluster add` after `cluster remove`.
         827_049_816_727,
         // False alarm: during the faults, a backup reached only a node that waited for its cluster.
         828_339_447_968,
-        // Two leaders without tables handed over to each other, and never to the voter with the needed entries.
+        // Two leaders without tables handed over to each other, and never to the voter with the
+        // needed entries.
         18_442_245_767_498_707_871,
-        // An ignored acknowledgement of a new process left its boot id unstored until the next tick.
+        // An ignored acknowledgement of a new process left its boot id unstored until the next
+        // tick.
         352_452_260_824,
-        // False alarm: another program made more room than the disk had, and the journal grew into it.
+        // False alarm: another program made more room than the disk had, and the journal grew into
+        // it.
         572_663_855_715,
-        // False alarm: a joining node died after it had stored its first membership, and the check missed that one.
+        // False alarm: a joining node died after it had stored its first membership, and the check
+        // missed that one.
         18_442_245_240_880_577_514,
         // During a slow sync, each measurement offered the room again that waiting batches needed.
         18_442_248_121_587_325_668,
-        // With durability `os`, a start overwrote the marker that had the only copy of a damaged vote.
+        // With durability `os`, a start overwrote the marker that had the only copy of a damaged
+        // vote.
         1_027_178_794_060,
         // A follower that heard no leader asked for a read index, and was chosen to reply.
         18_442_243_305_978_042_314,
         // Two voters had moved, and the short terms of a leaving third one put off their search.
         833_469_180_269,
-        // False alarm: the bound of the latency on a full link left out the distance and the pacing.
+        // False alarm: the bound of the latency on a full link left out the distance and the
+        // pacing.
         678_565_911_709,
-        // After a rollback the disk reported no size, and the journal's mapped pages took more than its room.
+        // After a rollback the disk reported no size, and the journal's mapped pages took more than
+        // its room.
         18_442_257_813_329_968_465,
-        // False alarm: a power loss brought back a deleted file, whose room another program had taken.
+        // False alarm: a power loss brought back a deleted file, whose room another program had
+        // taken.
         556_601_827_523,
-        // False alarm: the only node that knew of a committed removal died before the check had looked.
+        // False alarm: the only node that knew of a committed removal died before the check had
+        // looked.
         18_442_241_952_661_535_352,
-        // A leader just below its reserve took no snapshot for the follower that it needed for a majority.
+        // A leader just below its reserve took no snapshot for the follower that it needed for a
+        // majority.
         18_442_242_628_759_008_302,
-        // False alarm: a paused router forwarded a copy after the deadline, and the checker counted it as new.
+        // False alarm: a paused router forwarded a copy after the deadline, and the checker counted
+        // it as new.
         18_442_242_943_104_552_990,
         // False alarm: the audit during a sync expected a hash that earlier damage had destroyed.
         18_442_244_997_634_258_703,
-        // A client asked a distant node for the members again as soon as its useless answer arrived.
+        // A client asked a distant node for the members again as soon as its useless answer
+        // arrived.
         872_272_703_970,
-        // Followers looked silent behind a queue, and the leader filled its link with bodies that they had.
+        // Followers looked silent behind a queue, and the leader filled its link with bodies that
+        // they had.
         404_680_477_364,
         // The torn batch of the next process completed a torn batch that a start had dropped.
         18_442_242_866_964_857_929,
@@ -131,15 +147,20 @@ fn recent_seeds_are_clean() {
         573_290_708_896,
         // A deaf leader replied from its cache, and never heard the client pull the long reply.
         771_861_958_785,
-        // The members no longer kept their logs for a follower, so each snapshot was too old for it.
+        // The members no longer kept their logs for a follower, so each snapshot was too old for
+        // it.
         18_442_243_847_600_149_356,
-        // A recovered cluster ordered a waiting request of a lost session, and gave its id to a new one.
+        // A recovered cluster ordered a waiting request of a lost session, and gave its id to a new
+        // one.
         480_153_066_552,
-        // A client took the wait behind its own long request for a queue, and used a third of the link.
+        // A client took the wait behind its own long request for a queue, and used a third of the
+        // link.
         77_977_845_234,
-        // False alarm: a duplicate FEEDBACK item made the checker count a gateway's credit from a later copy.
+        // False alarm: a duplicate FEEDBACK item made the checker count a gateway's credit from a
+        // later copy.
         18_442_245_230_278_297_662,
-        // Each panic of the service began another snapshot, while the earlier ones were still being written.
+        // Each panic of the service began another snapshot, while the earlier ones were still being
+        // written.
         578_460_175_607,
         // A new node caught up so fast that its journal took the room of its first snapshot.
         1_048_004_969_690_u64,
@@ -153,37 +174,48 @@ fn recent_seeds_are_clean() {
         473_946_404_372,
         // A node that was paused said that no member has tables, although it had asked no member.
         18_442_245_052_233_873_597,
-        // False alarm: a repair dropped an entry that a later leader had committed without this node.
+        // False alarm: a repair dropped an entry that a later leader had committed without this
+        // node.
         579_186_870_790,
         // The journal dropped entries that a node had not executed, and the `raft` crate read them.
         1_095_977_882_811,
         18_442_243_402_516_990_013,
         788_077_550_523,
-        // A leader wanted a snapshot at an uncommitted entry, and so took none for the follower that it needed.
+        // A leader wanted a snapshot at an uncommitted entry, and so took none for the follower
+        // that it needed.
         18_442_246_434_804_761_336,
-        // A node waited for its whole reserve before it received the snapshot that would free its journal.
+        // A node waited for its whole reserve before it received the snapshot that would free its
+        // journal.
         259_587_213_208,
         18_442_241_871_779_699_092,
         // The snapshot that a slow applier had yet to open kept all newer ones.
         913_273_816_931,
-        // A short queue dropped the copies for the last nodes, in 140 rounds at the speed of the network.
+        // A short queue dropped the copies for the last nodes, in 140 rounds at the speed of the
+        // network.
         18_442_241_891_763_496_828,
-        // A node could not read an entry from before its checkpoint, and offered no snapshot for a repair.
+        // A node could not read an entry from before its checkpoint, and offered no snapshot for a
+        // repair.
         18_442_241_964_413_584_873,
         // False alarm: a start kept the entries before the first version of the service in memory.
         384_927_467_049,
-        // A client with room for four questions skipped the same nodes in every round of its search.
+        // A client with room for four questions skipped the same nodes in every round of its
+        // search.
         705_352_948_293,
-        // A backup from a halted leader lacked the writes that a follower had answered after the skip.
+        // A backup from a halted leader lacked the writes that a follower had answered after the
+        // skip.
         44_079_103_669,
-        // An acknowledgement of a gap also carried the disk's size, and the leader rejected it as malformed.
+        // An acknowledgement of a gap also carried the disk's size, and the leader rejected it as
+        // malformed.
         653_574_421_349,
-        // False alarms: nodes without disks had the limits of a small disk, and could not skip an entry.
+        // False alarms: nodes without disks had the limits of a small disk, and could not skip an
+        // entry.
         1_026_056_375_982,
         377_803_581_943,
-        // A client took the unicast copies of its own large requests for a queue, and used half of its link.
+        // A client took the unicast copies of its own large requests for a queue, and used half of
+        // its link.
         1_040_287_813_045,
-        // False alarm: after several jumps of the clocks, a router refused FEEDBACK and ran out of credits.
+        // False alarm: after several jumps of the clocks, a router refused FEEDBACK and ran out of
+        // credits.
         831_333_411_850,
         // False alarm: a router knew the worker only by a late registration of its predecessor.
         835_422_442_998,
@@ -212,14 +244,17 @@ fn recent_seeds_are_clean() {
         249_459_186_776,
         // False alarm: a replier needed a snapshot, and had asked a dead node for it.
         18_442_242_590_492_043_160,
-        // False alarm: a power loss with `os` kept the removal of a segment, and lost the compaction.
+        // False alarm: a power loss with `os` kept the removal of a segment, and lost the
+        // compaction.
         491_757_590_556,
         // False alarm: a node in repair denied an entry that it had just dropped as outdated.
         18_442_243_912_744_855_613,
         783_128_545_083,
-        // False alarm: only the first operation of a sealed bundle counted as sent from behind a NAT.
+        // False alarm: only the first operation of a sealed bundle counted as sent from behind a
+        // NAT.
         18_442_242_653_345_331_990,
-        // False alarm: a deaf leader behind a gateway with one credit answered slowly, but steadily.
+        // False alarm: a deaf leader behind a gateway with one credit answered slowly, but
+        // steadily.
         453_074_462_244,
         // A power loss with `os` left batches of the next segment in the spare file.
         18_442_242_177_836_884_078,
@@ -228,7 +263,8 @@ fn recent_seeds_are_clean() {
         18_442_251_083_631_051_629,
         // After an outage, the pieces of a body waited out their backoff one by one.
         740_545_695_852,
-        // A full pass found work: a follower had just got in step, a queue had grown, a question was due.
+        // A full pass found work: a follower had just got in step, a queue had grown, a question
+        // was due.
         4_947_507_906,
         864_732_922_641,
         317_051_886_858,
@@ -237,7 +273,8 @@ fn recent_seeds_are_clean() {
         // The steady-state check began before a node with a wrong clock had announced itself to a
         // new gateway.
         1_092_001_589_787,
-        // A node deleted its damaged tables for those of the only other node that had some, which then died.
+        // A node deleted its damaged tables for those of the only other node that had some, which
+        // then died.
         890_606_916_409,
         // A bookmark hid from a start that damage had taken a hash.
         990_816_523_038,
@@ -272,9 +309,11 @@ fn kept_seeds_are_clean() {
 }
 
 const KEPT_WITH_BUNDLES: &[u64] = &[
-    // Each node classified the operations of a bundle, and only the new program knew a read among them.
+    // Each node classified the operations of a bundle, and only the new program knew a read among
+    // them.
     18442242499471217595,
-    // A check expected a backup to have the first part of a bundle in which the service had panicked.
+    // A check expected a backup to have the first part of a bundle in which the service had
+    // panicked.
     18442241943621275977,
     // A check expected a session of 25 ms to outlast direct reads to three dead nodes in turn.
     875041335023,
@@ -297,17 +336,21 @@ const KEPT: &[u64] = &[
     18442242661490377430,
     // Clients with direct reads starved at the busy leader, while other clients used the followers.
     679914930718,
-    // A check took a client for alone, although its requests waited behind the keep-alives of others.
+    // A check took a client for alone, although its requests waited behind the keep-alives of
+    // others.
     463240987466,
-    // A node that had joined kept the addresses of the leader's report in place of those of a snapshot.
+    // A node that had joined kept the addresses of the leader's report in place of those of a
+    // snapshot.
     876172637170,
     // A check took the waiting requests of a router, which a busy worker refused, for one exchange.
     153438857169,
-    // Only the leader had a long body, and a follower searched all other nodes for each of its pieces.
+    // Only the leader had a long body, and a follower searched all other nodes for each of its
+    // pieces.
     18442247578526792744,
     // A leader kept the copy of a request for a session from behind a NAT, and never ordered it.
     424349876271,
-    // A check limited the entries before the first version of the service, which must stay in memory.
+    // A check limited the entries before the first version of the service, which must stay in
+    // memory.
     153916691401,
     // A check read the settings of a deposed leader, because the command had crashed the real one.
     836260823570,
@@ -323,20 +366,24 @@ const KEPT: &[u64] = &[
     // A witness restarted with an old commit index, forgot a newer member, and accepted its stale
     // store.
     217903098191,
-    // A short queue lost the copies for the last nodes in every round of a long request, without end.
+    // A short queue lost the copies for the last nodes in every round of a long request, without
+    // end.
     18442241840594081407,
     // A check refused a reply to the address of a valid token, which an attacker can pass on to a
     // client.
     18442244137248207899,
-    // A worker behind a router executed two copies of a request, and the client joined both replies.
+    // A worker behind a router executed two copies of a request, and the client joined both
+    // replies.
     342571446768,
-    // A write of a new client waited as a direct read of the old version, and the new one failed it.
+    // A write of a new client waited as a direct read of the old version, and the new one failed
+    // it.
     33516522129,
     // An operator joined the packets of two status reports.
     8196980753821780235,
     // The client's copies replaced a long request before a follower told a deaf leader of it.
     649375366689,
-    // A deaf leader answered each copy of a request itself, and never heard the client pull the reply.
+    // A deaf leader answered each copy of a request itself, and never heard the client pull the
+    // reply.
     18442244629227200497,
     // A follower was as far behind as clients wait, and dropped each body just before its turn.
     674646699929,
@@ -381,8 +428,8 @@ const KEPT: &[u64] = &[
     // The operator waited to take a node back to the old program, which a group with a dead member
     // cannot afford. So it never replaced that member.
     636942137856,
-    // Two entries opened a session for one client behind a NAT. The first one took the PeerHello
-    // of the second out of the unordered set.
+    // Two entries opened a session for one client behind a NAT. The first one took the PeerHello of
+    // the second out of the unordered set.
     18442245983965799278,
     // The leader took such a copy out of its set, and left it in its queue.
     18442261181768973794,

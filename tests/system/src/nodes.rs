@@ -93,7 +93,8 @@ impl Nodes {
         self.launch(id, &mut command);
     }
 
-    /// Starts the process of a node with a complete command, such as that of an application that embeds it.
+    /// Starts the process of a node with a complete command, such as that of an application that
+    /// embeds it.
     #[track_caller]
     pub fn launch(&mut self, id: u16, command: &mut Command) {
         assert!(!self.is_running(id), "node {id} runs already");
@@ -194,7 +195,8 @@ impl Nodes {
         status_of(&self.path(), &processes)
     }
 
-    /// Writes 6 MB to the same 100 keys of `kv`, so many times. A node keeps the last 64 MiB of its journal.
+    /// Writes 6 MB to the same 100 keys of `kv`, so many times. A node keeps the last 64 MiB of its
+    /// journal.
     #[track_caller]
     pub fn write_bulk(&self, times: usize) {
         let load = "bench run --workload kv --reads 0 --records 100 --value-size 60000 --rate 10 --duration 0.1 \

@@ -1,4 +1,5 @@
-//! Nodes without data: they wait until their cluster adds them, or an operator begins one (protocol.md §7.5).
+//! Nodes without data: they wait until their cluster adds them, or an operator begins one
+//! (docs/internals/protocol/restart.md).
 
 use hovercraft_config::ClusterConfig;
 use hovercraft_core::config::Mode;

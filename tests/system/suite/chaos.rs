@@ -38,7 +38,8 @@ fn short_run_with_xdp_uses_the_rings_and_suffers_the_network_faults() {
     assert!(count("frames_delayed") > 0, "{report}");
 }
 
-/// Returns the report of a run that has passed, or `None` if this machine does not have `prerequisite`.
+/// Returns the report of a run that has passed, or `None` if this machine does not have
+/// `prerequisite`.
 fn short_run(prerequisite: &str, arguments: &[&str]) -> Option<Value> {
     let scratch = Scratch::new();
     let directory = scratch.path("run");
@@ -114,7 +115,8 @@ fn a_panic_is_reported_and_the_files_are_kept() {
     assert_eq!(processes(&directory), 0);
 }
 
-/// A script wrongly empties the nodes at every start and begins a new cluster, and all of them are killed at once.
+/// A script wrongly empties the nodes at every start and begins a new cluster, and all of them are
+/// killed at once.
 #[test]
 #[ignore = "second tier"]
 fn lost_writes_are_reported() {

@@ -1,5 +1,5 @@
-//! The Markdown files of the repository: every relative link has a target, every block of Rust
-//! code compiles, and the example configurations are valid.
+//! The Markdown files of the repository: every relative link has a target, every block of Rust code
+//! compiles, and the example configurations are valid.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;

@@ -212,7 +212,8 @@ fn nodes_that_start_without_a_free_byte_free_their_wal_and_their_garbage() {
 #[test]
 #[ignore = "second tier"]
 fn nodes_below_their_reserve_say_so_and_keep_serving_overwrites() {
-    // At the default, the WAL of unsaved changes alone can take most of the space down to the floor.
+    // At the default, the WAL of unsaved changes alone can take most of the space down to the
+    // floor.
     let Some(mut cluster) = Cluster::new(|config| config.limits.snapshot_bytes = 8 << 20) else { return };
     cluster.await_ready();
     cluster.write_rows(400);

@@ -260,8 +260,8 @@ impl Drop for Site {
     }
 }
 
-/// Returns whether this process is in namespaces of its own. If not, it first runs the calling test in
-/// such namespaces, or reports that `prerequisite` is missing.
+/// Returns whether this process is in namespaces of its own. If not, it first runs the calling test
+/// in such namespaces, or reports that `prerequisite` is missing.
 pub(crate) fn is_in_namespaces(prerequisite: &str) -> bool {
     const INSIDE: &str = "HOVERCRAFT_TEST_IN_NAMESPACES";
     if std::env::var_os(INSIDE).is_some() {

@@ -1,4 +1,5 @@
-//! Nodes that are stopped for a while without noticing it (protocol.md §7.7).
+//! Nodes that are stopped for a while without noticing it
+//! (docs/internals/protocol/elections.md#partition-pause-asymmetric-loss).
 
 use std::time::Duration;
 

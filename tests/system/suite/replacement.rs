@@ -1,5 +1,6 @@
 //! All nodes of a cluster are replaced one after the other, under load from clients that initially
-//! know only the old nodes (protocol.md §7.6). No operation may fail.
+//! know only the old nodes (docs/internals/protocol/membership.md#membership). No operation may
+//! fail.
 
 use hovercraft_config::{ClusterConfig, FanOut, GatewaySection, LocalPorts};
 use hovercraft_control::{admin, roles};

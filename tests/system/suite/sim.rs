@@ -1,5 +1,5 @@
-//! `sim`: a run is reproducible in every process, and its command line identifies it. The `lab` binary
-//! simulates the project's own service, and `hovercraft` the bundled ones.
+//! `sim`: a run is reproducible in every process, and its command line identifies it. The `lab`
+//! binary simulates the project's own service, and `hovercraft` the bundled ones.
 
 use lab::swarm::registers;
 use serde_json::Value;

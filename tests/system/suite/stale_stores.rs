@@ -1,4 +1,4 @@
-//! Nodes whose data directory was replaced by an old copy (protocol.md §7.5).
+//! Nodes whose data directory was replaced by an old copy (docs/internals/protocol/restart.md).
 
 use std::fs;
 use std::process::Command;

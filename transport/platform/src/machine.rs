@@ -12,7 +12,8 @@ pub fn uptime() -> Duration {
     crate::read_clock(libc::CLOCK_MONOTONIC)
 }
 
-/// Returns the nanoseconds on the clock of [`std::time::Instant`], in half the time that type needs.
+/// Returns the nanoseconds on the clock of [`std::time::Instant`], in half the time that type
+/// needs.
 #[inline]
 pub fn monotonic_nanos() -> u64 {
     #[cfg(target_os = "macos")]
@@ -27,8 +28,8 @@ pub fn unix_micros() -> u64 {
     u64::try_from(crate::read_nanos(libc::CLOCK_REALTIME)).unwrap_or(0) / 1000
 }
 
-/// Returns a number that changes at least every 10 ms, and mostly every 1 or 4 ms. On Linux it is several
-/// times cheaper than a precise clock.
+/// Returns a number that changes at least every 10 ms, and mostly every 1 or 4 ms. On Linux it is
+/// several times cheaper than a precise clock.
 #[inline]
 pub fn coarse_ticks() -> u32 {
     #[cfg(target_os = "linux")]

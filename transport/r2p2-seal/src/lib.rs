@@ -1,5 +1,5 @@
-//! Authentication and encryption of R2P2 packets (protocol.md §3.5). This crate performs no I/O:
-//! the time and random bytes are arguments.
+//! Authentication and encryption of R2P2 packets (docs/internals/protocol/keys.md). This crate
+//! performs no I/O: the time and random bytes are arguments.
 //!
 //! A [`PacketProtector`] stands between the sockets and the cores of one thread. It *seals* every
 //! packet that leaves, and *opens* every packet that arrives. The cores see packets without a seal.

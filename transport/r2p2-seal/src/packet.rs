@@ -1,4 +1,4 @@
-//! Layout of sealed packets (protocol.md §3.5).
+//! Layout of sealed packets (docs/internals/protocol/keys.md).
 
 use std::ops::Range;
 

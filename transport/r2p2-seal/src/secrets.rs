@@ -1,5 +1,5 @@
 //! The secrets of a cluster, the keys that each kind of process gets from them, and the
-//! configuration of its protector (protocol.md §3.5).
+//! configuration of its protector (docs/internals/protocol/keys.md).
 //!
 //! Only nodes and operators have the [`ClusterSecrets`]. The secrets cannot be computed from
 //! [`ClientKeys`], [`GatewayKeys`] or [`AggregatorKeys`].

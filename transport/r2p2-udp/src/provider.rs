@@ -35,8 +35,8 @@ impl Provider {
     pub const LINUX: &str = "linux";
     /// Name of the datapath that every system has.
     pub const PORTABLE: &str = "portable";
-    /// Name of the AF_XDP datapath. Every binary knows it, so that clients without the `xdp` feature can
-    /// read the configuration of nodes that use it.
+    /// Name of the AF_XDP datapath. Every binary knows it, so that clients without the `xdp`
+    /// feature can read the configuration of nodes that use it.
     pub const XDP: &str = "xdp";
     /// The names that no program can [register](Self::register).
     pub const BUILT_IN: [&str; 3] = [Self::AUTO, Self::LINUX, Self::PORTABLE];
@@ -54,10 +54,10 @@ impl Provider {
 
     /// Creates the provider of a datapath that bypasses the kernel on one network interface.
     ///
-    /// `attach` gets the name of the interface, and returns the provider that opens datapaths on it. It
-    /// is called before each of them, so later calls must reuse what the first has set up. It must do all
-    /// that needs privileges, and must not start a thread, because the binary drops its capabilities
-    /// after the first call.
+    /// `attach` gets the name of the interface, and returns the provider that opens datapaths on
+    /// it. It is called before each of them, so later calls must reuse what the first has set up.
+    /// It must do all that needs privileges, and must not start a thread, because the binary drops
+    /// its capabilities after the first call.
     pub fn bypassing(
         name: &'static str,
         attach: impl Fn(&str) -> Result<Self, SetupError> + Send + Sync + 'static,
@@ -65,20 +65,21 @@ impl Provider {
         Self { name, open: Arc::new(move |_| Err(SetupError::NotAttached(name))), attach: Some(Arc::new(attach)) }
     }
 
-    /// Returns whether this datapath [bypasses the kernel](Self::bypassing). Only one process can use it
-    /// on each interface, and the firewall does not see its datagrams.
+    /// Returns whether this datapath [bypasses the kernel](Self::bypassing). Only one process can
+    /// use it on each interface, and the firewall does not see its datagrams.
     pub fn bypasses_kernel(&self) -> bool {
         self.attach.is_some()
     }
 
-    /// Returns whether the datapath of this name [bypasses the kernel](Self::bypassing). That is true for
-    /// [`XDP`](Self::XDP) even if it is not registered.
+    /// Returns whether the datapath of this name [bypasses the kernel](Self::bypassing). That is
+    /// true for [`XDP`](Self::XDP) even if it is not registered.
     pub fn is_bypassing(name: &str) -> bool {
         name == Self::XDP || registered().iter().any(|provider| provider.name == name && provider.bypasses_kernel())
     }
 
-    /// Returns a provider that opens datapaths on the network interface with this name. A provider that
-    /// does not [bypass the kernel](Self::bypassing) works on all interfaces, and returns itself.
+    /// Returns a provider that opens datapaths on the network interface with this name. A provider
+    /// that does not [bypass the kernel](Self::bypassing) works on all interfaces, and returns
+    /// itself.
     ///
     /// # Errors
     /// If the process lacks a privilege, or the interface is unsuitable or in use.

@@ -5,8 +5,8 @@
 //! ```
 //!
 //! Each datapath has four hosts on its own bridge. Except for the round trip, one thread sends and
-//! receives, and the kernel switches the frames in that thread too, so a sample is CPU time. The datapaths
-//! take turns, and the median ignores samples that were preempted.
+//! receives, and the kernel switches the frames in that thread too, so a sample is CPU time. The
+//! datapaths take turns, and the median ignores samples that were preempted.
 
 #[cfg(target_os = "linux")]
 #[path = "../src/tests/testbed.rs"]

@@ -24,8 +24,9 @@ const BUSY_POLL_INTERVAL: Duration = Duration::from_micros(100);
 const IDLE_POLL_INTERVAL: Duration = Duration::from_micros(10);
 /// How often the rings are checked for overflows.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
-/// How far a timestamp may precede the last read that emptied its ring. The program stamps a frame before
-/// the kernel queues it. An earlier timestamp means that this process has its own time namespace.
+/// How far a timestamp may precede the last read that emptied its ring. The program stamps a frame
+/// before the kernel queues it. An earlier timestamp means that this process has its own time
+/// namespace.
 const TIMESTAMP_SLACK: Duration = Duration::from_millis(20);
 
 #[derive(Debug)]
@@ -213,7 +214,8 @@ struct Input {
     datagram_max: usize,
     socket: SocketState,
     is_deferred: bool,
-    /// The ring that is read first. It rotates, so that a flood on one queue cannot starve the others.
+    /// The ring that is read first. It rotates, so that a flood on one queue cannot starve the
+    /// others.
     first_ring: usize,
     emptied_at: Instant,
     counters: SocketCounters,
@@ -221,7 +223,8 @@ struct Input {
     descriptor: OnceLock<Option<OwnedFd>>,
 }
 
-/// What is known about the kernel's queue of a socket. It is usually empty, and asking costs a system call.
+/// What is known about the kernel's queue of a socket. It is usually empty, and asking costs a
+/// system call.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum SocketState {
     /// The last wait found no datagram, or was too soon after such a wait to look again.

@@ -1,4 +1,5 @@
-//! What a process has on one interface: the program, the rings, and a thread that follows the network.
+//! What a process has on one interface: the program, the rings, and a thread that follows the
+//! network.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddrV4;
@@ -24,7 +25,8 @@ use crate::sys::{self, bpf};
 const QUEUES_MAX: u32 = 16;
 /// Limit on the sockets that have rings at the same time.
 const SLOTS_MAX: u32 = 256;
-/// Limit on the routes that wait to be resolved. A route that does not fit is tried again in a second.
+/// Limit on the routes that wait to be resolved. A route that does not fit is tried again in a
+/// second.
 const PENDING_ROUTES_MAX: usize = 1024;
 /// The minimum time between two queries about routes.
 const QUERY_INTERVAL: Duration = Duration::from_micros(500);
@@ -36,8 +38,8 @@ const QUEUE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const BUSY_TIMEOUT: Duration = Duration::from_secs(3);
 const BUSY_RETRY_INTERVAL: Duration = Duration::from_millis(2);
 
-/// The devices by network namespace and interface name. They are never dropped, because a process may
-/// no longer have the capabilities to attach again.
+/// The devices by network namespace and interface name. They are never dropped, because a process
+/// may no longer have the capabilities to attach again.
 static DEVICES: Mutex<BTreeMap<(u64, String), Arc<Device>>> = Mutex::new(BTreeMap::new());
 
 /// An interface to which this process is attached. All its datapaths on that interface share it.
@@ -102,7 +104,8 @@ impl Slot {
 
 /// Attaching.
 impl Device {
-    /// Returns the device for an interface in the namespace of this thread, and attaches at the first call.
+    /// Returns the device for an interface in the namespace of this thread, and attaches at the
+    /// first call.
     pub(crate) fn shared(name: &str) -> Result<Arc<Self>, AttachError> {
         let namespace = fs::metadata("/proc/thread-self/ns/net").map_or(0, |namespace| namespace.ino());
         let key = (namespace, name.to_owned());
@@ -208,7 +211,8 @@ impl Device {
 }
 
 fn open_queue(clock: Clock, interface: u32, number: u32, count: u32) -> Result<(Arc<Queue>, Transmitter), AttachError> {
-    // The memory of a killed process counts against the limit until the kernel has freed its queues.
+    // The memory of a killed process counts against the limit until the kernel has freed its
+    // queues.
     let (queue, transmitter) =
         retry(clock, libc::ENOBUFS, || Queue::new(interface, number)).map_err(|error| match error.raw_os_error() {
             Some(libc::ENOBUFS) => {
@@ -309,7 +313,8 @@ impl Device {
 
     /// Starts the thread, unless it runs already.
     ///
-    /// This is not part of attaching, because a thread keeps the capabilities with which it has started.
+    /// This is not part of attaching, because a thread keeps the capabilities with which it has
+    /// started.
     pub(crate) fn start_thread(self: &Arc<Self>) -> io::Result<()> {
         let _only_starter = lock(&self.control);
         if self.pending_routes.get().is_some() {
@@ -346,12 +351,14 @@ impl Device {
 
             let mut output = self.output();
             output.next_hops.expire(now);
-            // A stalled driver may have left frames, and no other datagram may come to push them out.
+            // A stalled driver may have left frames, and no other datagram may come to push them
+            // out.
             _ = output.transmitter.flush();
         }
     }
 
-    /// Warns if the interface has gained receive queues that could have rings. Returns whether it has.
+    /// Warns if the interface has gained receive queues that could have rings. Returns whether it
+    /// has.
     fn report_new_queues(&self) -> bool {
         let queues = sys::receive_queues(&self.name).unwrap_or(0).min(QUEUES_MAX);
         let has_new_queues = queues as usize > self.queues.len();

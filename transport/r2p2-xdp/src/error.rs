@@ -52,7 +52,8 @@ impl AttachError {
     }
 }
 
-/// Names all missing capabilities at once. The system calls would report only the first, as `EPERM`.
+/// Names all missing capabilities at once. The system calls would report only the first, as
+/// `EPERM`.
 pub(crate) fn check_capabilities() -> Result<(), AttachError> {
     let sets = capabilities(None).map_err(io::Error::from).map_err(AttachError::system("read the capabilities"))?;
     let needed = [

@@ -181,7 +181,8 @@ pub(crate) mod tests {
             prop_assert_eq!(datagram.payload, payload);
         }
 
-        /// The fuzzer repairs the header checksum, because it would otherwise stop nearly every mutation.
+        /// The fuzzer repairs the header checksum, because it would otherwise stop nearly every
+        /// mutation.
         #[test]
         fn mutated_frames_never_panic_or_yield_bytes_of_their_headers(
             payload in vec(any::<u8>(), 0..64),

@@ -1,8 +1,9 @@
 //! The `xdp` datapath: kernel bypass with AF_XDP, beside the UDP sockets.
 //!
 //! An XDP program redirects the datagrams for the sockets' addresses into rings, and the datapath
-//! writes the frames of outgoing datagrams itself. The sockets stay open. They carry whatever the rings
-//! cannot: IPv6, fragments, local peers, unknown neighbours, and runs for segmentation offload.
+//! writes the frames of outgoing datagrams itself. The sockets stay open. They carry whatever the
+//! rings cannot: IPv6, fragments, local peers, unknown neighbours, and runs for segmentation
+//! offload.
 //!
 //! ```no_run
 //! use r2p2_udp::{Clock, Setup, SocketOptions};
@@ -16,13 +17,13 @@
 //! ```
 //!
 //! # Requirements
-//! Linux 5.19, a driver with native XDP, the capabilities `CAP_NET_RAW`, `CAP_NET_ADMIN` and `CAP_BPF`,
-//! and 17 MiB of locked memory for each receive queue. On other systems this crate is empty. It has run
-//! only on veth interfaces in copy mode, and never on a real network card.
+//! Linux 5.19, a driver with native XDP, the capabilities `CAP_NET_RAW`, `CAP_NET_ADMIN` and
+//! `CAP_BPF`, and 17 MiB of locked memory for each receive queue. On other systems this crate is
+//! empty. It has run only on veth interfaces in copy mode, and never on a real network card.
 //!
 //! # Security
-//! The firewall and IPsec do not see the datagrams in the rings. UDP checksums are not verified, because
-//! virtual interfaces leave them unfinished, so the payload must be authenticated.
+//! The firewall and IPsec do not see the datagrams in the rings. UDP checksums are not verified,
+//! because virtual interfaces leave them unfinished, so the payload must be authenticated.
 //!
 //! # Structure
 //!

@@ -59,7 +59,8 @@ impl Monitor {
         &self.addresses
     }
 
-    /// Catches up with the kernel. Returns whether earlier [resolutions](Self::resolve) may be wrong now.
+    /// Catches up with the kernel. Returns whether earlier [resolutions](Self::resolve) may be
+    /// wrong now.
     pub(crate) fn refresh(&mut self) -> bool {
         if self.link.is_none() {
             return false;
@@ -83,7 +84,8 @@ impl Monitor {
             return true;
         }
 
-        // The kernel announces no change in the number of members. If it is unknown, no group is redirected.
+        // The kernel announces no change in the number of members. If it is unknown, no group is
+        // redirected.
         let groups = self.read_igmp().map(|igmp| parse_groups(&igmp, self.index)).unwrap_or_default();
         let has_other_groups = !groups.keys().eq(self.addresses.groups.keys());
         self.addresses.groups = groups;

@@ -1,7 +1,7 @@
 //! Queries about links, addresses, routes and neighbours (rtnetlink).
 //!
-//! Some of them wait for the kernel's global lock on network configuration, so no thread that serves
-//! datagrams makes them.
+//! Some of them wait for the kernel's global lock on network configuration, so no thread that
+//! serves datagrams makes them.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
@@ -102,7 +102,8 @@ impl Netlink {
         Ok(addresses)
     }
 
-    /// Does what `ip route get` does. Returns `None` for a route that needs more than an Ethernet header.
+    /// Does what `ip route get` does. Returns `None` for a route that needs more than an Ethernet
+    /// header.
     pub(crate) fn route(&mut self, route: Route) -> io::Result<Option<Egress>> {
         let mut request = RouteMessage::default();
         request.header.address_family = AddressFamily::Inet;

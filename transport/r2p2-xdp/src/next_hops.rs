@@ -1,8 +1,8 @@
 //! A cache of the kernel's routing decisions.
 //!
-//! A frame needs the MAC address of its next hop. The datapath keeps no copy of the kernel's tables.
-//! Instead, the [monitor](crate::monitor) asks the kernel about each route that is in use, and datagrams
-//! use the socket until it has the answer.
+//! A frame needs the MAC address of its next hop. The datapath keeps no copy of the kernel's
+//! tables. Instead, the [monitor](crate::monitor) asks the kernel about each route that is in use,
+//! and datagrams use the socket until it has the answer.
 
 use std::net::Ipv4Addr;
 use std::time::Duration;
@@ -18,7 +18,8 @@ const ROUTES_MAX: usize = 4096;
 const REFRESH_AFTER: Duration = Duration::from_secs(1);
 /// How soon a route is looked up again if its neighbour was unknown.
 const RETRY_AFTER: Duration = Duration::from_millis(20);
-/// How long an answer is valid. It outlasts [`REFRESH_AFTER`], so that the rings work during a refresh.
+/// How long an answer is valid. It outlasts [`REFRESH_AFTER`], so that the rings work during a
+/// refresh.
 const LIFETIME: Duration = Duration::from_secs(2);
 
 /// The input of a routing decision.
@@ -56,8 +57,8 @@ pub(crate) enum Resolution {
 pub(crate) enum Lookup {
     Ring(NextHop),
     Socket,
-    /// Use the socket, and have the route resolved. The kernel probes only neighbours to which it sends,
-    /// so without these datagrams it would never notice a new MAC address.
+    /// Use the socket, and have the route resolved. The kernel probes only neighbours to which it
+    /// sends, so without these datagrams it would never notice a new MAC address.
     Resolve,
 }
 

@@ -1,8 +1,8 @@
 //! The XDP program, and the maps that control it.
 //!
-//! The program is so short that it is assembled here, so the build needs no BPF compiler. It redirects
-//! a frame only if it holds a whole UDP datagram over IPv4 without options, for an address in its map.
-//! Everything else passes to the kernel.
+//! The program is so short that it is assembled here, so the build needs no BPF compiler. It
+//! redirects a frame only if it holds a whole UDP datagram over IPv4 without options, for an
+//! address in its map. Everything else passes to the kernel.
 
 use std::io;
 use std::net::SocketAddrV4;
@@ -11,7 +11,8 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use crate::frame::{FRAME_MAX, HEADERS_LEN};
 use crate::sys::bpf::{self, Instruction, Map, MapKind};
 
-/// Limit on the redirected addresses. A wildcard socket needs one for each address of the interface.
+/// Limit on the redirected addresses. A wildcard socket needs one for each address of the
+/// interface.
 const ADDRESSES_MAX: u32 = 4096;
 
 pub(crate) const XDP_PASS: i32 = 2;
@@ -30,7 +31,8 @@ pub(crate) struct Program {
 }
 
 impl Program {
-    /// Loads a program for the first `queues` receive queues. It passes the frames of any other queue.
+    /// Loads a program for the first `queues` receive queues. It passes the frames of any other
+    /// queue.
     pub(crate) fn load(queues: u32, slots: u32) -> io::Result<Self> {
         let addresses = Map::create(MapKind::Hash, ADDRESSES_MAX)?;
         let rings = Map::create(MapKind::XdpSockets, queues * slots)?;
@@ -191,7 +193,8 @@ enum Helper {
     RedirectMap = 51,
 }
 
-/// Encodes BPF instructions (RFC 9669). All jumps go to one exit, which passes the frame to the kernel.
+/// Encodes BPF instructions (RFC 9669). All jumps go to one exit, which passes the frame to the
+/// kernel.
 #[derive(Default)]
 struct Assembler {
     code: Vec<Instruction>,

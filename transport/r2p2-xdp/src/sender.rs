@@ -1,9 +1,9 @@
 //! Transmission: the choice between the ring and the socket.
 //!
-//! In each batch, all datagrams from one socket to one receiver, a *flow*, take the same path. Both paths
-//! hand their datagrams to the kernel before `transmit` returns, so flows keep their order up to there.
-//! The ring skips the qdisc, though. While that has a backlog, a frame can overtake an earlier batch that
-//! used the socket, which to the receiver is like reordering in the network.
+//! In each batch, all datagrams from one socket to one receiver, a *flow*, take the same path. Both
+//! paths hand their datagrams to the kernel before `transmit` returns, so flows keep their order up
+//! to there. The ring skips the qdisc, though. While that has a backlog, a frame can overtake an
+//! earlier batch that used the socket, which to the receiver is like reordering in the network.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4, UdpSocket};
@@ -20,14 +20,17 @@ use crate::device::{Device, Output, lock};
 use crate::frame::{Headers, IP_HEADERS_LEN};
 use crate::next_hops::Route;
 
-/// The length from which a run is cheaper as one GSO buffer through the socket than as single frames.
+/// The length from which a run is cheaper as one GSO buffer through the socket than as single
+/// frames.
 const RUN_MIN: usize = 3;
 /// How long a batch waits for a busy driver.
 const TRANSMIT_WAIT: Duration = Duration::from_millis(1);
-/// How long the options of a socket are cached. Its owner may change them through another descriptor.
+/// How long the options of a socket are cached. Its owner may change them through another
+/// descriptor.
 const OPTIONS_LIFETIME: Duration = Duration::from_millis(100);
 
-/// Returns the IPv4 address on which a socket receives from any sender, or `None` if it cannot use rings.
+/// Returns the IPv4 address on which a socket receives from any sender, or `None` if it cannot use
+/// rings.
 pub(crate) fn bound_address(socket: &UdpSocket) -> Option<SocketAddrV4> {
     // The router also has a raw socket.
     if SockRef::from(socket).r#type().ok()? != Type::DGRAM {
@@ -110,15 +113,16 @@ impl XdpSender {
         }
     }
 
-    /// Passes the queued frames to the driver. The kernel does not say which frame an error concerns, so
-    /// errors count for the socket that has queued the last one.
+    /// Passes the queued frames to the driver. The kernel does not say which frame an error
+    /// concerns, so errors count for the socket that has queued the last one.
     fn flush(&self, output: &mut Output, give_up_at: Instant, counters: &mut SocketCounters) {
         let transmitter = output.transmitter();
         loop {
             let queued = transmitter.queued();
             match transmitter.flush() {
                 Ok(dropped) => counters.datagrams_dropped_send_buffer_full += dropped,
-                // The interface is down or gone. The monitor notices that, and leaves the routes to the sockets.
+                // The interface is down or gone. The monitor notices that, and leaves the routes to
+                // the sockets.
                 Err(_) => {
                     counters.transmit_errors += 1;
                     return;
@@ -185,7 +189,8 @@ impl Port {
         })
     }
 
-    /// Returns the headers that the kernel would write for `flow`, or `None` if it has to use the socket.
+    /// Returns the headers that the kernel would write for `flow`, or `None` if it has to use the
+    /// socket.
     fn headers(
         &mut self,
         device: &Device,
@@ -279,7 +284,8 @@ struct Flow {
 }
 
 impl Flow {
-    /// Follows the kernel's rule for GSO: all datagrams of a run have one length, but the last may be shorter.
+    /// Follows the kernel's rule for GSO: all datagrams of a run have one length, but the last may
+    /// be shorter.
     fn add(&mut self, len: usize) {
         match self.segment {
             Some(segment) if (1..=segment).contains(&len) => {

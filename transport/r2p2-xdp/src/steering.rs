@@ -14,7 +14,8 @@ pub(crate) struct LocalAddresses {
     pub(crate) groups: BTreeMap<Ipv4Addr, usize>,
 }
 
-/// Returns the slot for each address to redirect. `sockets` has the bound address of each slot's socket.
+/// Returns the slot for each address to redirect. `sockets` has the bound address of each slot's
+/// socket.
 pub(crate) fn redirects(sockets: &BTreeMap<u32, SocketAddrV4>, local: &LocalAddresses) -> BTreeMap<SocketAddrV4, u32> {
     let mut slots = BTreeMap::<SocketAddrV4, Vec<u32>>::new();
     for (&slot, bound) in sockets {
@@ -34,7 +35,8 @@ pub(crate) fn redirects(sockets: &BTreeMap<u32, SocketAddrV4>, local: &LocalAddr
     slots.into_iter().filter(|(_, slots)| slots.len() == 1).map(|(address, slots)| (address, slots[0])).collect()
 }
 
-/// Returns the groups of one interface in the text of `/proc/net/igmp`, with their numbers of members.
+/// Returns the groups of one interface in the text of `/proc/net/igmp`, with their numbers of
+/// members.
 pub(crate) fn parse_groups(igmp: &str, interface: u32) -> BTreeMap<Ipv4Addr, usize> {
     let is_heading = |line: &str| line.split('\t').next().is_some_and(|index| index.parse() == Ok(interface));
     let parse = |line: &str| {

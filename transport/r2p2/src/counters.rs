@@ -43,8 +43,8 @@ macro_rules! counters {
                 [$((stringify!($name), self.$name),)*].into_iter()$($(.chain(self.$more.iter()))*)?
             }
 
-            /// Returns the name and the documentation of every counter, in the order of `iter`.
-            /// The lines of the documentation are joined. Each begins with a space.
+            /// Returns the name and the documentation of every counter, in the order of `iter`. The
+            /// lines of the documentation are joined. Each begins with a space.
             $vis fn describe() -> impl Iterator<Item = (&'static str, &'static str)> {
                 [$((stringify!($name), concat!($($doc),*)),)*]
                     .into_iter()

@@ -1,4 +1,4 @@
-//! The 128-bit keyed hash that identifies a request (protocol.md §1 "digest").
+//! The 128-bit keyed hash that identifies a request (docs/reference/glossary.md "digest").
 
 use std::fmt;
 use std::hash::Hasher as _;

@@ -1,5 +1,5 @@
-//! Forwarding of requests on behalf of clients (protocol.md §3.3). A forwarded packet is the
-//! original packet with the extension *forwarded* in front of its other extensions.
+//! Forwarding of requests on behalf of clients (docs/internals/protocol/sessions.md). A forwarded
+//! packet is the original packet with the extension *forwarded* in front of its other extensions.
 
 use bytes::{Bytes, BytesMut};
 

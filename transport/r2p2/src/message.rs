@@ -1,4 +1,5 @@
-//! Complete messages, and their division into packets (protocol.md §3.2).
+//! Complete messages, and their division into packets
+//! (docs/internals/protocol/wire.md#multi-packet-messages).
 
 use bytes::{Bytes, BytesMut};
 
@@ -62,8 +63,8 @@ impl MessageHead {
 
     /// Returns the message as one packet, or `None` if `body` does not fit into one.
     ///
-    /// This and the functions that it calls are inlined so that a caller which has just built the head
-    /// writes its fields straight into the packet, without copying [`Extensions`].
+    /// This and the functions that it calls are inlined so that a caller which has just built the
+    /// head writes its fields straight into the packet, without copying [`Extensions`].
     #[inline(always)]
     pub(crate) fn single_packet(&self, body: &[u8], packet_max: usize) -> Option<Bytes> {
         match Cut::new(self, body, packet_max) {
@@ -91,8 +92,9 @@ impl MessageHead {
     }
 
     /// Returns this message header with a hash of `body` added, if the message needs several
-    /// packets of `packet_max` bytes (protocol.md §3.2). A header without any extensions stays
-    /// unchanged, because a client that has sent no extensions cannot read the hash.
+    /// packets of `packet_max` bytes (docs/internals/protocol/wire.md#multi-packet-messages). A
+    /// header without any extensions stays unchanged, because a client that has sent no extensions
+    /// cannot read the hash.
     ///
     /// Two replies to one request may have the same identifying header fields but different bodies.
     /// The hash keeps a client from mixing their packets.

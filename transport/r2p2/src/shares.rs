@@ -1,4 +1,4 @@
-//! How much of a limited resource each client key holds (protocol.md §3.5).
+//! How much of a limited resource each client key holds (docs/internals/protocol/keys.md).
 
 use std::collections::BTreeMap;
 

@@ -47,8 +47,8 @@ fn token_in(reply: &Reply) -> Option<u64> {
     if let Reply::Held { token } = reply { Some(*token) } else { None }
 }
 
-/// A resource that one lock protects. It remembers the greatest fencing token, and no reply may tell
-/// a client that it holds the lock with a smaller one.
+/// A resource that one lock protects. It remembers the greatest fencing token, and no reply may
+/// tell a client that it holds the lock with a smaller one.
 enum Fencing {}
 
 impl Model for Fencing {

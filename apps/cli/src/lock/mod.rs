@@ -406,7 +406,8 @@ fn ignore_sent_faults() {
 /// After each signal, `waker` interrupts the cluster client's wait. From now on, the process
 /// ignores SIGTSTP, SIGTTIN and SIGTTOU.
 fn receive_signals(waker: Waker) -> io::Result<Receiver<c_int>> {
-    // A stopped command would keep the lock unnoticed, and this process would stop renewing the lease.
+    // A stopped command would keep the lock unnoticed, and this process would stop renewing the
+    // lease.
     for signal in [SIGTSTP, libc::SIGTTIN, libc::SIGTTOU] {
         // SAFETY: no code runs when an ignored signal arrives. The command inherits that.
         unsafe { libc::signal(signal, libc::SIG_IGN) };

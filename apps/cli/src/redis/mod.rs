@@ -19,8 +19,8 @@ use hovercraft_redis::{FrontEnd, Options, configure, password};
 /// Clients and libraries work unchanged, with RESP2 and RESP3. Their commands are linearizable, and
 /// the failure of a node only delays them. Any number of front ends can run.
 /// `hovercraft up --app redis` starts one. Clients of Redis Sentinel fail over between the front
-/// ends in their list. A front end does its own work with the key of its configuration, which can be
-/// a client's key that may write.
+/// ends in their list. A front end does its own work with the key of its configuration, which can
+/// be a client's key that may write.
 #[derive(clap::Args, Debug)]
 #[command(
     args_conflicts_with_subcommands = true,

@@ -373,8 +373,8 @@ impl Connection {
                 None => (has_read, self.is_closing) = (true, !self.stream.fill(scratch)),
             }
         }
-        // The end of a blocked client arrives only behind its other input. A client that has sent `QUIT` or
-        // a bad command may read its replies only when it has sent the rest.
+        // The end of a blocked client arrives only behind its other input. A client that has sent
+        // `QUIT` or a bad command may read its replies only when it has sent the rest.
         let has_read = (self.is_blocked() || self.is_closing) && self.read_ahead(scratch);
         if self.is_closing {
             self.stream.input_mut().clear();
@@ -542,8 +542,8 @@ impl Connection {
             "info" => self.expects_sentinel(),
             "role" => self.expects_sentinel() && self.user.is_none(),
             _ if command.kind != Kind::Subscription || self.is_subscribed() => false,
-            // Lettuce begins with `PSUBSCRIBE *`. For other names, a client that lacks its password must
-            // get an error, and not silence.
+            // Lettuce begins with `PSUBSCRIBE *`. For other names, a client that lacks its password
+            // must get an error, and not silence.
             name => {
                 let is_lettuce = name == "psubscribe" && command.len() == 2 && command.argument(1) == b"*";
                 self.listening.takes(command, self.user.is_none() && (self.is_sentinel_client || is_lettuce))

@@ -116,7 +116,8 @@ impl Listener {
             return None;
         }
         self.refused += 1;
-        // A client that has closed its socket never sees the error. A stranger must not fill the log.
+        // A client that has closed its socket never sees the error. A stranger must not fill the
+        // log.
         if self.refused.is_power_of_two() {
             tracing::warn!(
                 client = %peer, refused = self.refused,

@@ -40,7 +40,8 @@ impl Listening {
         }
     }
 
-    /// Executes `SUBSCRIBE`, `UNSUBSCRIBE` or their forms for patterns, and returns the confirmations.
+    /// Executes `SUBSCRIBE`, `UNSUBSCRIBE` or their forms for patterns, and returns the
+    /// confirmations.
     pub(super) fn execute(&mut self, command: &Command, resp3: bool) -> Vec<u8> {
         let is_pattern = command.name.starts_with('p');
         let mut names: Vec<Blob> = command.arguments().skip(1).map(Blob::from).collect();

@@ -1,7 +1,7 @@
 //! The front end: a Redis server on TCP that keeps no data.
 //!
-//! One thread serves all connections. A connection is not read while a command of it waits
-//! for the cluster, so overload becomes TCP backpressure. Its commands stay in its queue until they are
+//! One thread serves all connections. A connection is not read while a command of it waits for the
+//! cluster, so overload becomes TCP backpressure. Its commands stay in its queue until they are
 //! answered. The front end executes those that concern only the connection, and sends all others to
 //! the cluster through the link of the connection's user.
 //!

@@ -162,10 +162,11 @@ impl Sentinel {
         let (name, master) = (&self.own.master, self.usual_master(client).join(" "));
         let has_other = self.peers.iter().chain([&self.own]).any(|it| it.users.contains(&client.host));
         let has_lost = |gone: &&Listing| match client.has_asked {
-            // Jedis asks and listens at each sentinel. Its pool may be empty, and it never asks again.
+            // Jedis asks and listens at each sentinel. Its pool may be empty, and it never asks
+            // again.
             true => may_contain(&gone.listeners, client.host),
-            // Lettuce has a pattern, and waits for a message. ioredis drops a healthy connection for one,
-            // and does not need it.
+            // Lettuce has a pattern, and waits for a message. ioredis drops a healthy connection
+            // for one, and does not need it.
             false => may_contain(&gone.users, client.host) && (by_pattern || !has_other),
         };
         let switch = |gone| {
@@ -198,7 +199,8 @@ impl Sentinel {
         Some([host, peer.port.to_string()])
     }
 
-    /// The other front ends that a client can reach. Several behind one announced address count once.
+    /// The other front ends that a client can reach. Several behind one announced address count
+    /// once.
     fn others(&self, client: Client) -> Vec<Address> {
         let mut others = vec![self.address(client)];
         for address in self.peers.iter().filter_map(|peer| self.address_of(peer, client)) {

@@ -93,8 +93,8 @@ fn import_step(step: &Step) -> Value {
     }
 }
 
-/// Shows bytes that start or end inside a command. Unlike hex digits, escapes such as `\xff` leave the
-/// names of commands and keys searchable.
+/// Shows bytes that start or end inside a command. Unlike hex digits, escapes such as `\xff` leave
+/// the names of commands and keys searchable.
 fn fragment(bytes: &[u8]) -> String {
     bytes.escape_ascii().to_string()
 }

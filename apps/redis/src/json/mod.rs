@@ -1,4 +1,5 @@
-//! Redis commands and replies as JSON, for `call`, `http` and `cluster log`. Nodes never see this form.
+//! Redis commands and replies as JSON, for `call`, `http` and `cluster log`. Nodes never see this
+//! form.
 
 mod audit;
 mod value;
@@ -20,9 +21,9 @@ const CONNECTION: u64 = OWN + 1;
 
 /// The JSON form of the Redis service.
 ///
-/// A request is one command: a line such as `GET k`, an array such as `["GET", "k"]`, or either of them
-/// in `{"db": 3, "command": …}`. A string that is not UTF-8 is `{"hex": …}`, and an error reply is
-/// `{"error": …}`.
+/// A request is one command: a line such as `GET k`, an array such as `["GET", "k"]`, or either of
+/// them in `{"db": 3, "command": …}`. A string that is not UTF-8 is `{"hex": …}`, and an error
+/// reply is `{"error": …}`.
 #[derive(Debug)]
 pub struct Json;
 

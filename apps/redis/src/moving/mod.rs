@@ -1,9 +1,8 @@
 //! Moves data into a cluster and out of it (docs/guide/redis/moving.md).
 //!
 //! An [`Importer`] sends an RDB file, and perhaps the replication stream of a running Redis,
-//! through the log in steps. An [`Export`] is the RDB file in a snapshot of one node. This
-//! program parses no RDB file: only Redis reads and writes them, so they may have any type of
-//! value.
+//! through the log in steps. An [`Export`] is the RDB file in a snapshot of one node. This program
+//! parses no RDB file: only Redis reads and writes them, so they may have any type of value.
 
 mod export;
 mod follow;

@@ -34,7 +34,8 @@ pub enum Progress {
     Retrying(String),
 }
 
-/// Receives the progress of an [`Importer`](super::Importer), and passes the user's interrupts to it.
+/// Receives the progress of an [`Importer`](super::Importer), and passes the user's interrupts to
+/// it.
 pub trait Observer {
     /// Receives the current stage and progress of the import, up to thousands of times per second.
     fn report(&mut self, progress: Progress);

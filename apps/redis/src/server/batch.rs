@@ -129,7 +129,8 @@ impl Batch {
     /// run with the connection state in `mode`, such as the selected database and protocol version.
     pub(crate) fn commands(&mut self, mode: Mode, commands: &[Command]) -> Range<usize> {
         self.enter(mode);
-        // A script also begins its segment, so one that crashes the server takes no other command with it.
+        // A script also begins its segment, so one that crashes the server takes no other command
+        // with it.
         for segment in commands.chunk_by(|one, next| !one.may_split_error() && !next.may_split_error()) {
             segment.iter().for_each(|command| _ = self.push_encoded(&command.bytes));
             self.end_segment(self.len - segment.len(), false);
@@ -232,8 +233,8 @@ impl Batch {
         true
     }
 
-    /// Reads the replies to a finished batch, as far as they fit into `room` bytes. `capacity` is an
-    /// estimate of their length.
+    /// Reads the replies to a finished batch, as far as they fit into `room` bytes. `capacity` is
+    /// an estimate of their length.
     pub(super) fn receive(&self, from: &mut Reader<impl Read>, room: usize, capacity: usize) -> io::Result<Replies> {
         let (bytes, starts) = (Vec::with_capacity(capacity), Vec::with_capacity(self.len));
         let mut replies = Replies { bytes, starts, dropped: Vec::new(), cut: self.cut, room };
@@ -301,7 +302,8 @@ impl Replies {
         Ok(())
     }
 
-    /// Adds a reply. `read` gets the buffer and the limit in bytes, and returns whether the reply fits.
+    /// Adds a reply. `read` gets the buffer and the limit in bytes, and returns whether the reply
+    /// fits.
     fn add(&mut self, read: impl FnOnce(&mut Vec<u8>, usize) -> io::Result<bool>) -> io::Result<()> {
         let start = self.bytes.len();
         self.starts.push(start);
@@ -309,7 +311,8 @@ impl Replies {
             self.bytes.extend(write::error(write::TOO_LONG));
             self.dropped.push(self.starts.len() - 1);
         }
-        // Short replies are free. That of `HELLO` differs between replicas, and must decide nothing.
+        // Short replies are free. That of `HELLO` differs between replicas, and must decide
+        // nothing.
         self.room = self.room.saturating_sub(Some(self.bytes.len() - start).filter(|len| *len > SHORT).unwrap_or(0));
         Ok(())
     }
@@ -365,8 +368,8 @@ mod tests {
         }
     }
 
-    /// Returns the replies at the positions that `fill` returns, if the server answers its commands with
-    /// `output`. Asserts that the next connection gets its own reply.
+    /// Returns the replies at the positions that `fill` returns, if the server answers its commands
+    /// with `output`. Asserts that the next connection gets its own reply.
     fn replies(fill: impl Fn(&mut Batch) -> Range<usize>, output: &[u8], piece_len: usize) -> String {
         let mut batch = Batch::new(0, 0, true);
         let positions = fill(&mut batch);

@@ -3,11 +3,12 @@
 //! A node has one connection to its server for all clients, and the server's framing cannot be
 //! trusted: some errors repeat an argument with its line breaks, and so look like several replies.
 //! A batch therefore has an `ECHO` of a secret behind the commands of each connection. The
-//! [`Reader`] searches for that secret before anything is parsed, so no client's bytes reach past it.
+//! [`Reader`] searches for that secret before anything is parsed, so no client's bytes reach past
+//! it.
 //!
-//! Each node draws its own marks from the system, because scripts can see the agreed random numbers.
-//! A mark never leaves this module in a reply. The *segment* between two marks is the same on all
-//! replicas, and so is the result of decoding it:
+//! Each node draws its own marks from the system, because scripts can see the agreed random
+//! numbers. A mark never leaves this module in a reply. The *segment* between two marks is the same
+//! on all replicas, and so is the result of decoding it:
 //!
 //! - An error at the end of a segment extends to the mark, and becomes one line. So each command
 //!   whose errors may have line breaks ends its segment. In a transaction, an *inner* mark behind

@@ -9,11 +9,12 @@
 //! equal on all replicas, so they all undo it.
 //!
 //! It also undoes a write that crashes the server, as some scripts do. A write is blamed only if it
-//! crashes two new processes that had recovered without a fault. The second one shows which commands do
-//! it. A replica on which they do not crash gets other replies, so the comparison of replicas finds it.
+//! crashes two new processes that had recovered without a fault. The second one shows which
+//! commands do it. A replica on which they do not crash gets other replies, so the comparison of
+//! replicas finds it.
 //!
-//! Every other failure is local, such as a `SIGKILL` or a full disk. After a few attempts it ends the
-//! node, because the other nodes can execute the batch, and an operator must not skip it.
+//! Every other failure is local, such as a `SIGKILL` or a full disk. After a few attempts it ends
+//! the node, because the other nodes can execute the batch, and an operator must not skip it.
 
 mod batch;
 mod child;

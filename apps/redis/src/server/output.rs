@@ -38,8 +38,8 @@ const EXPECTED: [&str; 6] = [
     "Server initialized",
 ];
 
-/// Substring of the warning about the kernel's memory overcommit. Each server repeats it at its start,
-/// and each restore or recovery starts a new server, so this process logs it only once.
+/// Substring of the warning about the kernel's memory overcommit. Each server repeats it at its
+/// start, and each restore or recovery starts a new server, so this process logs it only once.
 const OVERCOMMIT: &str = "vm.overcommit_memory";
 static HAS_LOGGED_OVERCOMMIT: AtomicBool = AtomicBool::new(false);
 

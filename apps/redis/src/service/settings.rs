@@ -32,8 +32,8 @@ const FIXED: [(&str, &str); 5] = [
     ("save", ""),
 ];
 
-/// The Redis settings that clients may change. Each value is stored under the name of its `CONFIG
-/// SET` parameter or of its `DEBUG` subcommand.
+/// The Redis settings that clients may change. Each value is stored under the name of its
+/// `CONFIG SET` parameter or of its `DEBUG` subcommand.
 #[derive(Serialize, Deserialize, Clone, Default, Debug)]
 pub(super) struct Settings(BTreeMap<String, Blob>);
 

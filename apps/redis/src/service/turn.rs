@@ -630,8 +630,8 @@ impl Turn<'_> {
                 if known_type.get_or_insert_with(|| self.ask(db, &[b"type", &key])) == waiter.wanted_type() {
                     let (front_end, name) = (waiter.owner.0, waiter.command.name);
                     if front_end != self.client() && name != "xread" {
-                        // The type of a stream does not show whether a group has new entries. So all
-                        // front ends are woken together, and only once for each change.
+                        // The type of a stream does not show whether a group has new entries. So
+                        // all front ends are woken together, and only once for each change.
                         let is_stream = name == "xreadgroup";
                         let is_due = !(is_stream && self.is_revisiting);
                         let has_turn = is_due && self.wake_up(front_end, (db, key.clone()));
@@ -728,8 +728,8 @@ enum Stop {
     Broken(String),
 }
 
-/// The steps of an import, during which clients cannot write. [`import`](super::import) explains the
-/// design.
+/// The steps of an import, during which clients cannot write. [`import`](super::import) explains
+/// the design.
 impl Turn<'_> {
     /// Executes one step of an import of Redis data, and writes the reply. Only an operator may
     /// send such a request.

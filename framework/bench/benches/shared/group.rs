@@ -125,8 +125,8 @@ impl Group {
         Self::with::<Counter>(mode, nodes, 1, vec![Bytes::from_static(&[0x5a; 24])])
     }
 
-    /// Starts three nodes of the service `M`, with a client that sends these writes in full bundles.
-    /// Returns when each write has been executed once.
+    /// Starts three nodes of the service `M`, with a client that sends these writes in full
+    /// bundles. Returns when each write has been executed once.
     pub(super) fn with_bundles<M: StateMachine + Default>(requests: Vec<Bytes>) -> Self {
         let mut group = Self::with::<M>(Mode::Hovercraft, 3, BUNDLE_MAX.into(), requests);
         while group.answered < group.requests.len() {
@@ -295,8 +295,7 @@ impl Group {
                     *timeout = at;
                     return;
                 }
-                // In memory mode nothing is persisted, and the membership does not
-                // change.
+                // In memory mode nothing is persisted, and the membership does not change.
                 _ => {}
             }
         }

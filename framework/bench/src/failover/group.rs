@@ -94,8 +94,8 @@ impl<'a> Group<'a> {
         }
     }
 
-    /// The share of the rings at the nodes that answer, since they have started. `None` if their datapath has
-    /// no rings, or if none answers. Fails if they have mostly used their sockets.
+    /// The share of the rings at the nodes that answer, since they have started. `None` if their
+    /// datapath has no rings, or if none answers. Fails if they have mostly used their sockets.
     pub(super) fn verify_rings(&self) -> Result<Option<RingShare>, Failure> {
         let Some(datapaths) = self.datapaths else { return Ok(None) };
         if !datapaths.servers()?.bypasses_kernel() {

@@ -54,8 +54,8 @@ impl Load {
         }
     }
 
-    /// Reads the counter of repetition `number`, and compares it with the results of all increments.
-    /// Without a counter, there is nothing to compare.
+    /// Reads the counter of repetition `number`, and compares it with the results of all
+    /// increments. Without a counter, there is nothing to compare.
     pub(super) fn check(self, number: u64, entries: Entries, client: &mut Client) -> Result<Totals, Failure> {
         if let Some(wrong) = entries.wrong {
             return Err(Failure::new(wrong));

@@ -14,7 +14,8 @@ use crate::datapaths::{Datagrams, RingShare};
 /// Timeout of a status request. A throttled node may still have a backlog after the load.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The shares of a run's datagrams that have used rings. A share is `None` if its datapath has no rings.
+/// The shares of a run's datagrams that have used rings. A share is `None` if its datapath has no
+/// rings.
 #[derive(Clone, Copy, PartialEq, Debug, Default, Serialize)]
 pub(super) struct Rings {
     pub(super) nodes: Option<RingShare>,

@@ -74,7 +74,8 @@ impl Comparison {
     }
 }
 
-/// Returns a table with one row for each named system. `first` names the datapath that the ratios refer to.
+/// Returns a table with one row for each named system. `first` names the datapath that the ratios
+/// refer to.
 pub(super) fn table(first: &str, rows: &[(&str, Comparison)]) -> Table {
     let ratio = format!("x {first}");
     let rate_ratio = format!("replies/s x {first}");

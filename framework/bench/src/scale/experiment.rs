@@ -97,7 +97,8 @@ impl Experiment {
         let mut systems = self.subjects();
         let (mut run, runs) = (0, systems.len() * self.rounds as usize);
         for round in 0..self.rounds {
-            // The kernel is still cleaning up after the previous run, so no system should always follow the same one.
+            // The kernel is still cleaning up after the previous run, so no system should always
+            // follow the same one.
             let mut turns: Vec<_> = systems.iter_mut().collect();
             if round % 2 == 1 {
                 turns.reverse();

@@ -100,8 +100,8 @@ impl Reading {
         })
     }
 
-    /// The share of the `received` datagrams of the load generator that no socket has seen since `before`.
-    /// `None` if it has received none.
+    /// The share of the `received` datagrams of the load generator that no socket has seen since
+    /// `before`. `None` if it has received none.
     pub(super) fn load_ring_share_since(&self, before: &Self, received: u64) -> Option<f64> {
         if received == 0 {
             return None;

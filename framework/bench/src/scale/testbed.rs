@@ -94,7 +94,8 @@ impl Testbed {
         Counters::read(self.system.cluster_mut().expect("the testbed has started its cluster"))
     }
 
-    /// Returns the shares of the rings. Fails if a process that should bypass the kernel has not done so.
+    /// Returns the shares of the rings. Fails if a process that should bypass the kernel has not
+    /// done so.
     fn verify_rings(&self, counters: Counters, load_ring_share: Option<f64>) -> Result<Rings, Failure> {
         let mut rings = Rings::default();
         if self.datapaths.servers()?.bypasses_kernel() {

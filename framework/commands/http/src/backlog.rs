@@ -11,8 +11,8 @@ use crate::limits::Slots;
 use crate::sse::event;
 use crate::sync::lock;
 
-/// Size of the newest messages that a session keeps so that a broken stream can resume, in bytes.
-/// A successful write to a connection does not prove that the caller has a message.
+/// Size of the newest messages that a session keeps so that a broken stream can resume, in bytes. A
+/// successful write to a connection does not prove that the caller has a message.
 const RESUME_BYTES: usize = 1 << 20;
 /// Maximum total size in bytes of the messages kept for one session while its HTTP event stream
 /// lags behind. The limit is large because one retransmission can fill a gap, which releases all

@@ -104,8 +104,8 @@ async fn check_forever(state: &State, confirmed: &watch::Sender<Option<Instant>>
     }
 }
 
-/// Checks the cluster once. Each failure moves on to the next key, because one revoked key must
-/// not take the server away from all other callers.
+/// Checks the cluster once. Each failure moves on to the next key, because one revoked key must not
+/// take the server away from all other callers.
 async fn check(state: &State, failures: usize) -> Result<(), CheckError> {
     let callers = state.one_caller_per_key();
     let position = failures.checked_rem(callers.len()).ok_or(CheckError::NoToken)?;

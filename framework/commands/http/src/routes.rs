@@ -75,7 +75,8 @@ impl Routes {
         let mut response = reply.unwrap_or_else(Problem::response);
         let headers = response.headers_mut();
         headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
-        // A reply may have bytes of any client, which a browser must not take for a page or a script.
+        // A reply may have bytes of any client, which a browser must not take for a page or a
+        // script.
         headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
         if let Some(origin) = origin {
             headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
@@ -83,8 +84,8 @@ impl Routes {
         response
     }
 
-    /// Authenticates the caller, and answers its request. The server never reads the body of a request
-    /// that it has not admitted.
+    /// Authenticates the caller, and answers its request. The server never reads the body of a
+    /// request that it has not admitted.
     async fn admit(&self, peer: &Peer, head: Parts, body: Incoming) -> Handled {
         if peer.is_other_user {
             let detail =

@@ -35,7 +35,8 @@ pub(crate) struct OverrideArgs {
     /// Use this mode in every run.
     #[arg(long, value_enum)]
     mode: Option<ModeArg>,
-    /// Leave out features, such as loss,pauses or all,+loss; an unknown name prints the list of all.
+    /// Leave out features, such as loss,pauses or all,+loss; an unknown name prints the list of
+    /// all.
     #[arg(long, value_name = "NAME,...", value_delimiter = ',')]
     without: Vec<String>,
     /// Set quantities, such as nodes=3,clients=2,operations=10,fault-time=120ms; an unknown name

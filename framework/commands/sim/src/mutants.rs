@@ -21,8 +21,8 @@ use crate::target::{Target, TargetArgs};
 /// Check that the simulator detects deliberate mistakes in the protocol.
 ///
 /// Each core takes one mutation after another, and simulates runs with it until one fails that
-/// passes without it. The first run is the one that has found the mutation before. Exit code 0
-/// only if every mutation is detected.
+/// passes without it. The first run is the one that has found the mutation before. Exit code 0 only
+/// if every mutation is detected.
 #[derive(clap::Args, Debug)]
 pub(crate) struct Mutants {
     /// Time limit per mutation in seconds, at least 1.

@@ -88,7 +88,8 @@ impl<'a> Target<'a> {
         Self { simulation, app: None }
     }
 
-    /// Returns the options that select the runs of a swarm besides its seed, with a space before each.
+    /// Returns the options that select the runs of a swarm besides its seed, with a space before
+    /// each.
     pub(crate) fn swarm_options(&self, overrides: &Overrides) -> String {
         let app = self.app.map(|app| format!(" --app {app}")).unwrap_or_default();
         format!("{app}{overrides}")

@@ -7,12 +7,13 @@ use r2p2_udp::{Provider, SetupError};
 
 use crate::output::Failure;
 
-/// If the datapath bypasses the kernel, attaches it for the process at the address `own`, and then drops
-/// the capabilities that this needs. They are dropped with other datapaths too if they were granted for
-/// that purpose, because a systemd drop-in or file capabilities apply to all nodes of a host.
+/// If the datapath bypasses the kernel, attaches it for the process at the address `own`, and then
+/// drops the capabilities that this needs. They are dropped with other datapaths too if they were
+/// granted for that purpose, because a systemd drop-in or file capabilities apply to all nodes of a
+/// host.
 ///
-/// Capabilities belong to a thread, so this must come before any thread starts. The exceptions are those
-/// for logs, traces and host names, which drop them by themselves.
+/// Capabilities belong to a thread, so this must come before any thread starts. The exceptions are
+/// those for logs, traces and host names, which drop them by themselves.
 pub(super) fn attach_and_drop_capabilities(config: &ClusterConfig, own: Address) -> Result<(), Failure> {
     if !Provider::is_bypassing(&config.datapath) {
         let needs_raw_socket = config.router.as_ref().is_some_and(|router| !router.servers.is_empty());

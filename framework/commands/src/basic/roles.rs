@@ -18,7 +18,7 @@ use crate::signals::StopSignals;
 /// If the configuration has a section [gateway], clients send their requests to the gateway. It
 /// admits as many requests as the nodes can process, and refuses the others at once; their clients
 /// retry later. Clients with sessions slow down by themselves, so the gateway is for those without,
-/// such as the C implementation, and for floods (docs/internals/protocol.md §9).
+/// such as the C implementation, and for floods (docs/internals/protocol/flow-control.md).
 #[derive(clap::Args, Debug)]
 #[command(
     after_help = "The gateway keeps no durable state and can be restarted at any time. While it is down, clients send to the \
@@ -37,7 +37,7 @@ pub(crate) struct GatewayArgs {
 ///
 /// Followers send their acknowledgements to the aggregator, which announces commits to all nodes
 /// with one message. So the work of the leader does not grow with the number of nodes
-/// (docs/internals/protocol.md §8).
+/// (docs/internals/protocol/aggregator.md).
 #[derive(clap::Args, Debug)]
 #[command(
     after_help = "The aggregator keeps no durable state and can be restarted at any time. While it is down, the cluster works \
@@ -56,7 +56,7 @@ pub(crate) struct AggregatorArgs {
 ///
 /// The router distributes requests over independent servers: the nodes of a configuration with mode
 /// = "unreplicated" and a section [router]. The servers register with the router, and reply to the
-/// clients directly (docs/internals/protocol.md §9).
+/// clients directly (docs/internals/protocol/flow-control.md).
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Example:\n  \
         hovercraft router --config workers.toml")]
@@ -80,7 +80,8 @@ pub(crate) fn router(args: &RouterArgs) -> Result<ExitCode, Failure> {
     run(std::slice::from_ref(&args.config), address, |configs| roles::router(&configs[0]))
 }
 
-/// `address` returns `None` if the configuration does not have the role, which `start` then reports.
+/// `address` returns `None` if the configuration does not have the role, which `start` then
+/// reports.
 fn run(
     configs: &[PathBuf],
     address: fn(&ClusterConfig) -> Option<Address>,

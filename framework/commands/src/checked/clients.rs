@@ -43,8 +43,8 @@ pub struct Plan {
     pub clients: u64,
     /// Operations that each client keeps in flight.
     pub in_flight: usize,
-    /// Returns the options of the client with this number, from 0. It runs on that client's
-    /// thread, and may move the thread into a network namespace.
+    /// Returns the options of the client with this number, from 0. It runs on that client's thread,
+    /// and may move the thread into a network namespace.
     pub options: Box<dyn Fn(u64) -> io::Result<ClientOptions> + Send + Sync>,
     /// Whether a client may submit another operation now. This limits the rate.
     pub may_submit: Box<dyn Fn(Progress) -> bool + Send + Sync>,
@@ -443,8 +443,8 @@ impl<'a> Worker<'a> {
     }
 }
 
-/// Names an error that faults of a cluster can cause. Returns `None` for one that shows a bug of the
-/// service or the load.
+/// Names an error that faults of a cluster can cause. Returns `None` for one that shows a bug of
+/// the service or the load.
 fn name_of_expected(error: &CallError) -> Option<&'static str> {
     use CallErrorKind as Kind;
 

@@ -114,8 +114,8 @@ impl Answered {
 
 impl Replay {
     /// Creates a test load whose replies are checked by replaying the requests on a new copy of the
-    /// service. `draw` generates the requests, `replica` creates that copy, and `show_request`
-    /// and `show_reply` format values for error messages.
+    /// service. `draw` generates the requests, `replica` creates that copy, and `show_request` and
+    /// `show_reply` format values for error messages.
     pub(crate) fn new(
         draw: Draw,
         replica: impl Fn() -> Replica + Send + Sync + 'static,
@@ -232,7 +232,8 @@ mod tests {
     use super::*;
     use crate::checked::recorded::Recorded;
 
-    /// Adds the requested number, and returns the sum. A write also returns what it knows of its caller.
+    /// Adds the requested number, and returns the sum. A write also returns what it knows of its
+    /// caller.
     #[derive(Default)]
     struct Sum(u64);
 

@@ -10,8 +10,8 @@ use crate::definition::{Command, Section};
 use crate::naming::program_name;
 use crate::output;
 
-/// Makes the help of `program` list its `commands` under the headings of their sections. Clap has only
-/// one heading for all subcommands, so a template replaces its list.
+/// Makes the help of `program` list its `commands` under the headings of their sections. Clap has
+/// only one heading for all subcommands, so a template replaces its list.
 pub(super) fn with_sections(program: clap::Command, commands: &[Command]) -> clap::Command {
     let mut rows = Vec::new();
     for command in commands {
@@ -96,7 +96,8 @@ fn render_help(message: &clap::Error, stream: &impl IsTerminal) -> String {
     wrap(&text)
 }
 
-/// Wraps help to the width of the terminal, but to at most 100 columns, which are still easy to read.
+/// Wraps help to the width of the terminal, but to at most 100 columns, which are still easy to
+/// read.
 pub(super) fn wrap(help: &str) -> String {
     output::wrapped(help, output::terminal_width().min(100))
 }

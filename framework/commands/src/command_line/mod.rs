@@ -71,7 +71,8 @@ fn all_commands(mut additional: Vec<Command>) -> Vec<Command> {
         ],
     );
 
-    // The sort is stable, so the program's own commands come first in their section, except for `demo` and `up`.
+    // The sort is stable, so the program's own commands come first in their section, except for
+    // `demo` and `up`.
     all.sort_by_key(Command::section);
     all
 }

@@ -1,5 +1,4 @@
-//! The rules that find a cluster's problems. Their thresholds are those of the
-//! Prometheus alerts.
+//! The rules that find a cluster's problems. Their thresholds are those of the Prometheus alerts.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -241,7 +240,8 @@ pub(crate) fn quota_too_large(node: &Activity) -> Option<Finding> {
         return None;
     }
 
-    // The default assumes a dedicated disk. A shared one, as in a laptop, is fine while the data is small.
+    // The default assumes a dedicated disk. A shared one, as in a laptop, is fine while the data is
+    // small.
     let is_ample = disk.size >= needed && disk.available.saturating_sub(1 << 30) / 10 >= quota.used;
     if !quota.is_explicit && (quota.used == 0 || is_ample) {
         return None;

@@ -1,7 +1,7 @@
 //! The finding that the cluster does not serve.
 //!
-//! It rests on one symptom, [`StatusReport::is_serving`], so it also covers unforeseen
-//! failures. The rest of this module only lists what each node reports, and what to do about it.
+//! It rests on one symptom, [`StatusReport::is_serving`], so it also covers unforeseen failures.
+//! The rest of this module only lists what each node reports, and what to do about it.
 
 use std::time::Duration;
 

@@ -38,8 +38,9 @@ const DROPS: [&str; 11] = [
 /// Whether the counter of this name counts refused or lost requests, replies or datagrams. Excludes
 /// counters that also rise in normal operation.
 pub fn counts_drops(name: &str) -> bool {
-    // Every new client is challenged once, and so is every scrape of the metrics. A restarted node is ignored
-    // until it has introduced itself. A starting node refuses connections until it knows the members.
+    // Every new client is challenged once, and so is every scrape of the metrics. A restarted node
+    // is ignored until it has introduced itself. A starting node refuses connections until it knows
+    // the members.
     let normal =
         ["protector.packets_refused_unproved", "node.peer_messages_ignored_no_peer_hello", "watch.connections_refused"];
     DROPS.iter().any(|word| name.contains(word)) && !normal.contains(&name)

@@ -38,8 +38,8 @@ pub(crate) const DIRECTORY: &str = "versions";
 /// Checks today's code against every recorded version in `directory`.
 ///
 /// # Errors
-/// The first version that today's code does not reproduce, or whose file cannot be read. It is
-/// also an error if the present version has no file.
+/// The first version that today's code does not reproduce, or whose file cannot be read. It is also
+/// an error if the present version has no file.
 pub fn check(candidate: &Candidate, directory: &Path) -> Result<(), Failure> {
     let files = list(directory)?;
     let mut name = None;

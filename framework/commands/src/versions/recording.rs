@@ -98,8 +98,8 @@ impl Step {
     /// Returns the context that the service gets for this call while `version` is its active
     /// version.
     ///
-    /// The clients share four keys, and those with an odd id are operators. So a history covers both
-    /// sides of a service's access control.
+    /// The clients share four keys, and those with an odd id are operators. So a history covers
+    /// both sides of a service's access control.
     pub(super) fn context(&self, version: u32) -> QueryContext {
         let at = context_at(self.index, self.now, version);
         let Some(client) = self.client else { return at };

@@ -112,7 +112,8 @@ impl<'a> Trial<'a> {
     /// Executes the service call of `step` on `replica`, and returns its results: the reply,
     /// messages to clients, and changes of timers.
     pub(super) fn execute(&self, replica: &mut Replica, step: &Step) -> Vec<Fact> {
-        // Each step has its own index, so its token must not depend on where the replay has started.
+        // Each step has its own index, so its token must not depend on where the replay has
+        // started.
         replica.reset_tokens();
         let mut before = replica.effects().timers.clone();
         if let Call::Timer(id) = step.call {

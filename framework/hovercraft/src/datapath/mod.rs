@@ -44,8 +44,8 @@ pub use r2p2_udp::{
 
 /// Makes the `xdp` datapath available in this process. It does nothing on systems other than Linux.
 ///
-/// `hovercraft::main`, `Program` and [`Node::spawn`](crate::Node::spawn) call this. An application calls
-/// it itself if it connects a client with this datapath or
+/// `hovercraft::main`, `Program` and [`Node::spawn`](crate::Node::spawn) call this. An application
+/// calls it itself if it connects a client with this datapath or
 /// [attaches](crate::ClusterConfig::attach_datapath) before any of those.
 #[cfg(feature = "xdp")]
 pub fn register_xdp() {

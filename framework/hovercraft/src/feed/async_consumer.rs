@@ -18,8 +18,8 @@ use super::pager::{Action, Batch, FeedError, Pager, Start};
 /// A pause, followed by a call.
 type Read<Reply> = Pin<Box<dyn Future<Output = Result<Reply, CallError>> + Send>>;
 
-/// A stream of the events of a feed in the service `S`. It yields what a [`Consumer`](super::Consumer)
-/// does, and can be moved into a task.
+/// A stream of the events of a feed in the service `S`. It yields what a
+/// [`Consumer`](super::Consumer) does, and can be moved into a task.
 ///
 /// ```no_run
 /// # use hovercraft::feed::{Cursor, Page};
@@ -74,8 +74,8 @@ impl<S: Interface<Request: Sized>, T> AsyncConsumer<S, T> {
         self
     }
 
-    /// Makes the stream yield `None` whenever the consumer has caught up. It may be polled again; see
-    /// [`Consumer::stop_at_head`](super::Consumer::stop_at_head).
+    /// Makes the stream yield `None` whenever the consumer has caught up. It may be polled again;
+    /// see [`Consumer::stop_at_head`](super::Consumer::stop_at_head).
     pub fn stop_at_head(mut self) -> Self {
         self.pager.stop_at_head();
         self
@@ -93,7 +93,8 @@ impl<S: Interface<Request: Sized>, T> AsyncConsumer<S, T> {
         self.pager.seek(after);
     }
 
-    /// Waits for the next batch or error. Returns `None` only with [`stop_at_head`](Self::stop_at_head).
+    /// Waits for the next batch or error. Returns `None` only with
+    /// [`stop_at_head`](Self::stop_at_head).
     ///
     /// # Cancel safety
     /// Dropping the future loses no event, and the next call continues the same pause or read.

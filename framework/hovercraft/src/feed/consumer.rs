@@ -10,11 +10,11 @@ use super::cursor::Cursor;
 use super::page::Page;
 use super::pager::{Action, Batch, FeedError, Pager, Start};
 
-/// An iterator over the events of a feed in the service `S`. See the [module documentation](super) for
-/// an example.
+/// An iterator over the events of a feed in the service `S`. See the [module documentation](super)
+/// for an example.
 ///
-/// Each item is a [`Batch`], so that one transaction or acknowledgement can cover many events. `next`
-/// blocks until there are events or a read has failed. The iterator never ends, even after
+/// Each item is a [`Batch`], so that one transaction or acknowledgement can cover many events.
+/// `next` blocks until there are events or a read has failed. The iterator never ends, even after
 /// [an error](FeedError), unless it is told to [stop at the head](Self::stop_at_head).
 #[must_use = "a consumer reads nothing unless it is iterated"]
 pub struct Consumer<S: Interface<Request: Sized>, T> {
@@ -25,8 +25,9 @@ pub struct Consumer<S: Interface<Request: Sized>, T> {
 impl<S: Interface<Request: Sized>, T> Consumer<S, T> {
     /// Creates a consumer, and sends nothing yet.
     ///
-    /// `request` builds the request with which the service [reads](super::Feed::read) its feed after a
-    /// cursor. `page` takes the page out of the reply, or returns `None` for any other reply.
+    /// `request` builds the request with which the service [reads](super::Feed::read) its feed
+    /// after a cursor. `page` takes the page out of the reply, or returns `None` for any other
+    /// reply.
     pub fn new(
         client: Client<S>,
         start: Start,
@@ -42,10 +43,11 @@ impl<S: Interface<Request: Sized>, T> Consumer<S, T> {
         self
     }
 
-    /// Makes `next` return `None` whenever the consumer has caught up, instead of waiting for events.
+    /// Makes `next` return `None` whenever the consumer has caught up, instead of waiting for
+    /// events.
     ///
-    /// A later call continues after the [poll interval](Self::poll_interval). So a job can drain the feed
-    /// and exit, and a worker can check for shutdown while the feed is idle.
+    /// A later call continues after the [poll interval](Self::poll_interval). So a job can drain
+    /// the feed and exit, and a worker can check for shutdown while the feed is idle.
     pub fn stop_at_head(mut self) -> Self {
         self.pager.stop_at_head();
         self
@@ -56,8 +58,8 @@ impl<S: Interface<Request: Sized>, T> Consumer<S, T> {
         self.pager.cursor()
     }
 
-    /// Continues after another cursor, without a pause. Use it to resume after [`FeedError::Trimmed`] or
-    /// [`FeedError::Diverged`], or to read a batch again.
+    /// Continues after another cursor, without a pause. Use it to resume after
+    /// [`FeedError::Trimmed`] or [`FeedError::Diverged`], or to read a batch again.
     pub fn seek(&mut self, after: Cursor) {
         self.pager.seek(after);
     }

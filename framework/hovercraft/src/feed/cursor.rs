@@ -11,9 +11,9 @@ const HASH_BITS: u32 = 53;
 
 /// The position after one event of a [`Feed`](super::Feed). The default precedes all events.
 ///
-/// A cursor has the event's number and a hash of all events up to it, and of the writes that pushed them.
-/// A restore reuses numbers for other events, and the hash is how a feed notices that a cursor belongs
-/// to the lost history. It does not protect against forgery.
+/// A cursor has the event's number and a hash of all events up to it, and of the writes that pushed
+/// them. A restore reuses numbers for other events, and the hash is how a feed notices that a
+/// cursor belongs to the lost history. It does not protect against forgery.
 ///
 /// The text form is `NUMBER-HASH` in decimal, for a database column or an idempotency key. The JSON
 /// form is `{"number": 17, "hash": 4711}`.
@@ -33,7 +33,8 @@ pub struct Cursor {
 }
 
 impl Cursor {
-    /// Upper bound on the encoded size of a cursor that a feed has created: varints of 64 and 53 bits.
+    /// Upper bound on the encoded size of a cursor that a feed has created: varints of 64 and 53
+    /// bits.
     pub(super) const ENCODED_BYTES_MAX: usize = 10 + 8;
 
     /// Returns the number of the event. A feed numbers its events from 1, without gaps.
@@ -41,7 +42,8 @@ impl Cursor {
         self.number
     }
 
-    /// Returns the cursor of the encoded event that follows this one, pushed by the call with `token`.
+    /// Returns the cursor of the encoded event that follows this one, pushed by the call with
+    /// `token`.
     ///
     /// The result is replicated state, so it must never change between releases.
     pub(super) fn next(self, token: u64, event: &[u8]) -> Self {

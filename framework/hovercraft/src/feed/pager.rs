@@ -23,9 +23,9 @@ pub enum Start {
     /// Starts at the oldest event, for a consumer that stores no cursor and acknowledges events by
     /// trimming them.
     ///
-    /// If another worker has trimmed the next events, or a restore has rewound the feed, it continues
-    /// at the oldest event without an error. So do not call [`keep`](super::Feed::keep) on an outbox:
-    /// the loss would go unnoticed.
+    /// If another worker has trimmed the next events, or a restore has rewound the feed, it
+    /// continues at the oldest event without an error. So do not call [`keep`](super::Feed::keep)
+    /// on an outbox: the loss would go unnoticed.
     Outbox,
 }
 
@@ -42,8 +42,8 @@ pub struct Batch<T> {
 }
 
 impl<T> Batch<T> {
-    /// Returns the number of events that followed this batch at the time of the read. It is 0 if the
-    /// consumer has caught up.
+    /// Returns the number of events that followed this batch at the time of the read. It is 0 if
+    /// the consumer has caught up.
     pub fn backlog(&self) -> u64 {
         self.head.number().saturating_sub(self.cursor.number())
     }
@@ -51,8 +51,8 @@ impl<T> Batch<T> {
 
 /// The reason why a consumer could not read the next events.
 ///
-/// No error ends a consumer or moves its cursor. Asked for its next item, it repeats the read after a
-/// pause that doubles from 100 ms to 5 s. `Trimmed` and `Diverged` recur until you call
+/// No error ends a consumer or moves its cursor. Asked for its next item, it repeats the read after
+/// a pause that doubles from 100 ms to 5 s. `Trimmed` and `Diverged` recur until you call
 /// [`seek`](super::Consumer::seek).
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 #[non_exhaustive]
@@ -72,7 +72,8 @@ pub enum FeedError {
         /// The cursor from which the remaining events can be read.
         oldest: Cursor,
     },
-    /// The read has failed, for example because the cluster was unreachable for the client's timeout.
+    /// The read has failed, for example because the cluster was unreachable for the client's
+    /// timeout.
     #[error(transparent)]
     Call(CallError),
     /// The consumer's `page` function has found no page in the service's reply.

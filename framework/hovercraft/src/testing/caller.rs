@@ -35,15 +35,16 @@ impl Default for Caller {
 }
 
 impl Caller {
-    /// Sets the number that [`client_key`](crate::QueryContext::client_key) returns. Idempotency keys
-    /// belong to it.
+    /// Sets the number that [`client_key`](crate::QueryContext::client_key) returns. Idempotency
+    /// keys belong to it.
     ///
     /// 0 stands for a cluster without keys, in which every client is an operator.
     pub const fn key(self, number: u32) -> Self {
         Self { key: number, ..self }
     }
 
-    /// Permits only reads, like `key client --read`. A write is refused before it reaches the service.
+    /// Permits only reads, like `key client --read`. A write is refused before it reaches the
+    /// service.
     pub const fn read_only(self) -> Self {
         Self { permission: Permission::Read, ..self }
     }
@@ -54,8 +55,8 @@ impl Caller {
     }
 
     /// Hides the session from the service, as for an HTTP call outside of a session.
-    /// [`client`](crate::QueryContext::client) is then `None`, no session callback runs, and no event
-    /// arrives.
+    /// [`client`](crate::QueryContext::client) is then `None`, no session callback runs, and no
+    /// event arrives.
     pub const fn anonymous(self) -> Self {
         Self { is_anonymous: true, ..self }
     }

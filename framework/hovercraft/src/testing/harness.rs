@@ -40,22 +40,25 @@ impl<M: StateMachine> Testable<Bytewise> for M {
 
 /// One copy of a service with its clients, for unit tests. The [module](super) has an example.
 ///
-/// The harness behaves like a new cluster with the default limits. Requests and replies are encoded,
-/// and timers, transactions, tokens, seeds and ids work as on a node. Every run of a test gets the
-/// same values. Tables are in memory, and a [`Parallel`](crate::service::Parallel) service runs on the
-/// thread of the test.
+/// The harness behaves like a new cluster with the default limits. Requests and replies are
+/// encoded, and timers, transactions, tokens, seeds and ids work as on a node. Every run of a test
+/// gets the same values. Tables are in memory, and a [`Parallel`](crate::service::Parallel) service
+/// runs on the thread of the test.
 ///
 /// Time passes only in [`advance`](Self::advance). A new cluster may have had a predecessor, so a
-/// service that [waits for earlier leases](crate::service::Timeline::earlier_leases_end) does so here too.
+/// service that [waits for earlier leases](crate::service::Timeline::earlier_leases_end) does so
+/// here too.
 ///
-/// The compiler infers `Kind`. To name the harness of a [`StateMachine`], write `Harness<M, Bytewise>`.
+/// The compiler infers `Kind`. To name the harness of a [`StateMachine`], write
+/// `Harness<M, Bytewise>`.
 ///
 /// # Panics
-/// Every method that runs the service propagates its panics, so the test fails with the original message
-/// and location. That includes a panic in `query`, which a node would turn into an error.
+/// Every method that runs the service propagates its panics, so the test fails with the original
+/// message and location. That includes a panic in `query`, which a node would turn into an error.
 ///
-/// Like the simulator, the harness also panics if a failed [transaction](crate::Context::transaction)
-/// has changed a field that is not rolled back, or if a key of a table sorts differently from its `Ord`.
+/// Like the simulator, the harness also panics if a failed
+/// [transaction](crate::Context::transaction) has changed a field that is not rolled back, or if a
+/// key of a table sorts differently from its `Ord`.
 pub struct Harness<S, Kind = Valuewise> {
     replica: Replica,
     /// The default session, which is opened on first use.
@@ -82,8 +85,8 @@ impl<S: Testable<Kind>, Kind> Harness<S, Kind> {
     /// whether it goes to `apply` or to `query`.
     ///
     /// # Errors
-    /// As for a real client, if the request is refused, or if it or its reply is too large. An error that
-    /// the service returns in its `Reply` type is a successful call.
+    /// As for a real client, if the request is refused, or if it or its reply is too large. An
+    /// error that the service returns in its `Reply` type is a successful call.
     pub fn call(
         &mut self,
         request: &<S::Interface as Interface>::Request,
@@ -95,8 +98,8 @@ impl<S: Testable<Kind>, Kind> Harness<S, Kind> {
     /// Executes a request of the client with this session.
     ///
     /// # Errors
-    /// As for [`call`](Self::call), or [`SessionExpired`](crate::client::CallErrorKind::SessionExpired) if
-    /// the session has ended.
+    /// As for [`call`](Self::call), or
+    /// [`SessionExpired`](crate::client::CallErrorKind::SessionExpired) if the session has ended.
     pub fn call_from(
         &mut self,
         session: Session,
@@ -106,8 +109,8 @@ impl<S: Testable<Kind>, Kind> Harness<S, Kind> {
         decode_reply::<S::Interface>(reply)
     }
 
-    /// Returns the session that [`call`](Self::call) uses. Like a [`Client`](crate::Client), the harness
-    /// opens it on first use, and opens another after it has ended.
+    /// Returns the session that [`call`](Self::call) uses. Like a [`Client`](crate::Client), the
+    /// harness opens it on first use, and opens another after it has ended.
     pub fn session(&mut self) -> Session {
         let session = match self.session {
             Some(session) if self.replica.is_open(session) => session,
@@ -117,7 +120,8 @@ impl<S: Testable<Kind>, Kind> Harness<S, Kind> {
         session
     }
 
-    /// Opens the session of another client, with the default [`Caller`]. It stays open while time passes.
+    /// Opens the session of another client, with the default [`Caller`]. It stays open while time
+    /// passes.
     pub fn connect(&mut self) -> Session {
         self.connect_as(Caller::default())
     }
@@ -127,21 +131,24 @@ impl<S: Testable<Kind>, Kind> Harness<S, Kind> {
         self.replica.connect(caller)
     }
 
-    /// Ends a session with [`SessionEnd::Closed`], as its client would. Does nothing if it has ended.
+    /// Ends a session with [`SessionEnd::Closed`], as its client would. Does nothing if it has
+    /// ended.
     pub fn close(&mut self, session: Session) {
         self.replica.end_session(session, SessionEnd::Closed);
     }
 
-    /// Ends a session with [`SessionEnd::Expired`], as if its client had crashed or were cut off. No time
-    /// passes. Does nothing if it has ended.
+    /// Ends a session with [`SessionEnd::Expired`], as if its client had crashed or were cut off.
+    /// No time passes. Does nothing if it has ended.
     pub fn expire(&mut self, session: Session) {
         self.replica.end_session(session, SessionEnd::Expired);
     }
 
-    /// Takes the events that a client has received since the last call of this method, oldest first.
+    /// Takes the events that a client has received since the last call of this method, oldest
+    /// first.
     ///
     /// # Panics
-    /// If a real client would miss one of them, because it exceeds the reply limit or cannot be decoded.
+    /// If a real client would miss one of them, because it exceeds the reply limit or cannot be
+    /// decoded.
     #[track_caller]
     pub fn events(&mut self, session: Session) -> Vec<<S::Interface as Interface>::Event> {
         let mut events = Vec::new();
@@ -157,10 +164,11 @@ impl<S: Testable<Kind>, Kind> Harness<S, Kind> {
         events
     }
 
-    /// Lets time pass. Each timer that becomes due fires at exactly its time, including those that other
-    /// timers set. The wall clock advances too.
+    /// Lets time pass. Each timer that becomes due fires at exactly its time, including those that
+    /// other timers set. The wall clock advances too.
     ///
-    /// A timer that is already due when it is set fires a nanosecond later, here or before the next call.
+    /// A timer that is already due when it is set fires a nanosecond later, here or before the next
+    /// call.
     ///
     /// # Panics
     /// If 100,000 timers in a row each set such a timer, because that chain probably never ends.
@@ -168,7 +176,8 @@ impl<S: Testable<Kind>, Kind> Harness<S, Kind> {
         self.replica.advance(duration);
     }
 
-    /// Returns the time that the service sees as [`now`](crate::QueryContext::now). It starts at zero.
+    /// Returns the time that the service sees as [`now`](crate::QueryContext::now). It starts at
+    /// zero.
     pub fn now(&self) -> Instant {
         self.replica.now()
     }
@@ -178,8 +187,8 @@ impl<S: Testable<Kind>, Kind> Harness<S, Kind> {
         self.replica.next_timer()
     }
 
-    /// Returns the time that the service sees as [`wall_clock`](crate::QueryContext::wall_clock). It starts
-    /// at 2030-01-01T00:00:00Z.
+    /// Returns the time that the service sees as [`wall_clock`](crate::QueryContext::wall_clock).
+    /// It starts at 2030-01-01T00:00:00Z.
     pub fn wall_clock(&self) -> UnixTime {
         self.replica.wall_clock()
     }
@@ -194,8 +203,8 @@ impl<S: Testable<Kind>, Kind> Harness<S, Kind> {
 
     /// Writes a snapshot, and loads it into a new copy of the service, as a restarted node does.
     ///
-    /// Tables, timers, sessions and idempotency keys survive. State that the service does not serialize is
-    /// lost, such as a field with `#[serde(skip)]`.
+    /// Tables, timers, sessions and idempotency keys survive. State that the service does not
+    /// serialize is lost, such as a field with `#[serde(skip)]`.
     ///
     /// # Panics
     /// If the snapshot cannot be written or loaded, or if the service's `state_hash` changes.
@@ -213,9 +222,9 @@ impl<S: Testable<Kind>, Kind> Harness<S, Kind> {
 
     /// Replaces the cluster with one that is restored from `backup`, as `cluster restore` does.
     ///
-    /// All later writes are lost, and a new [`Timeline`](crate::service::Timeline) starts. Every session
-    /// ends, and those in the backup end with [`SessionEnd::Evicted`]. [`now`](Self::now) continues from
-    /// the backup, but the wall clock does not go back. Tokens keep increasing.
+    /// All later writes are lost, and a new [`Timeline`](crate::service::Timeline) starts. Every
+    /// session ends, and those in the backup end with [`SessionEnd::Evicted`]. [`now`](Self::now)
+    /// continues from the backup, but the wall clock does not go back. Tokens keep increasing.
     ///
     /// # Panics
     /// As for [`restart`](Self::restart).
@@ -239,8 +248,8 @@ impl<S: Testable<Kind>, Kind> Harness<S, Kind> {
         self.replica.change_settings(|settings| settings.reply_max = bytes);
     }
 
-    /// Sets the quota of the tables, in bytes. While they exceed it, only the writes that the service
-    /// [allows](Service::allow_over_quota) are executed. The default is 8 GiB.
+    /// Sets the quota of the tables, in bytes. While they exceed it, only the writes that the
+    /// service [allows](Service::allow_over_quota) are executed. The default is 8 GiB.
     pub fn set_quota(&mut self, bytes: u64) {
         self.replica.change_settings(|settings| settings.quota.explicit = Some(bytes));
     }
@@ -250,7 +259,8 @@ impl<S: Testable<Kind>, Kind> Harness<S, Kind> {
         self.replica.change_settings(|settings| settings.timeline = settings.timeline.with_lease_wait_s(seconds));
     }
 
-    /// Changes the `seed` setting, so that later calls get different [seeds](crate::QueryContext::seed).
+    /// Changes the `seed` setting, so that later calls get different
+    /// [seeds](crate::QueryContext::seed).
     pub fn set_seed(&mut self, seed: u64) {
         self.replica.change_settings(|settings| settings.seed = seed);
     }

@@ -1,7 +1,7 @@
 //! Unit tests of a service, without threads, sockets or a clock.
 //!
-//! A [`Harness`] runs one copy of the service, with the same code that executes the log on a node. The
-//! test makes the calls, and decides when time passes:
+//! A [`Harness`] runs one copy of the service, with the same code that executes the log on a node.
+//! The test makes the calls, and decides when time passes:
 //!
 //! ```
 //! use std::collections::BTreeSet;
@@ -44,8 +44,8 @@
 //! assert!(holds.state().0.is_empty());
 //! ```
 //!
-//! One copy cannot show that a service is deterministic, or that it can be upgraded. The `simulator`
-//! module tests both.
+//! One copy cannot show that a service is deterministic, or that it can be upgraded. The
+//! `simulator` module tests both.
 
 mod caller;
 mod harness;

@@ -31,8 +31,8 @@ const START: UnixTime = UnixTime::from_nanos(1_893_456_000_000_000_000);
 /// or go back, so timelines get synthetic dates, this far apart.
 const TIMELINE_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// Maximum length of a chain of timers that each set an overdue timer. Each takes only a nanosecond,
-/// so an endless chain would keep `advance` from returning.
+/// Maximum length of a chain of timers that each set an overdue timer. Each takes only a
+/// nanosecond, so an endless chain would keep `advance` from returning.
 const OVERDUE_ROUNDS_MAX: u32 = 100_000;
 
 /// The session of a client of a [`Harness`](super::Harness).
@@ -51,11 +51,13 @@ impl Session {
     }
 }
 
-/// The state of a [`Harness`](super::Harness) at one moment, to [restore](super::Harness::restore) later.
+/// The state of a [`Harness`](super::Harness) at one moment, to [restore](super::Harness::restore)
+/// later.
 #[derive(Clone)]
 pub struct Backup {
     snapshot: Vec<u8>,
-    /// See [`Replica::overdue`]. A snapshot does not tell such a timer from one that is not due yet.
+    /// See [`Replica::overdue`]. A snapshot does not tell such a timer from one that is not due
+    /// yet.
     overdue: Option<Instant>,
 }
 
@@ -79,8 +81,8 @@ pub(super) struct Replica {
     timelines: u32,
     /// The wall clock at log time 0.
     clock_zero: UnixTime,
-    /// Due time of a timer that was already overdue when the last entry set it. The applier moves such
-    /// a timer one nanosecond ahead, and the next entry must be late enough to fire it.
+    /// Due time of a timer that was already overdue when the last entry set it. The applier moves
+    /// such a timer one nanosecond ahead, and the next entry must be late enough to fire it.
     overdue: Option<Instant>,
     /// The events that the test has not taken yet. `None` stands for one that was too large.
     inboxes: BTreeMap<(ClusterId, ClientId), Vec<Option<Bytes>>>,

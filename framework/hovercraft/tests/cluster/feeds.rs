@@ -214,7 +214,8 @@ fn polling_consumers_do_not_sync_the_disks() {
     let streaming = runtime.spawn(async move { stream.next().await });
 
     cluster.until(|| total("applier.reads_executed") >= POLLS);
-    // Sessions and retransmissions need entries. With one for each poll, a node would sync 400 times.
+    // Sessions and retransmissions need entries. With one for each poll, a node would sync 400
+    // times.
     let syncs = total("node.batches_persisted") / 3;
     let polls = total("applier.reads_executed");
     assert!(syncs < polls / 4, "{syncs} syncs on each node for {polls} polls");

@@ -48,8 +48,8 @@ fn durable_nodes_continue_from_their_stored_data() {
     }
 }
 
-/// §7.5: a node that returns without its data has lost its vote. It becomes a new incarnation
-/// with unchanged options.
+/// docs/internals/protocol/restart.md: a node that returns without its data has lost its vote. It
+/// becomes a new incarnation with unchanged options.
 #[test]
 fn a_node_without_its_data_joins_again_after_its_peers_restarted() {
     let mut cluster = Cluster::start(3, |config| {
@@ -79,7 +79,8 @@ fn a_node_without_its_data_joins_again_after_its_peers_restarted() {
     assert_eq!(cluster.voters(), [(1, 2), (2, 1), (3, 1)]);
 }
 
-/// §7.5: a node in memory mode loses its data when it stops, so it returns as a new incarnation.
+/// docs/internals/protocol/restart.md: a node in memory mode loses its data when it stops, so it
+/// returns as a new incarnation.
 #[test]
 fn a_memory_mode_node_returns_as_a_new_incarnation() {
     let mut cluster = Cluster::start_unicast(3);

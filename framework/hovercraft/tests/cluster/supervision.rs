@@ -57,7 +57,8 @@ fn a_node_repairs_its_damaged_tables() {
 #[test]
 fn clones_role_changes_and_health_checks_outlive_restarts() {
     let fails = Arc::new(AtomicBool::new(false));
-    // While the test holds this lock, the node cannot finish a restart. `true` makes one start panic.
+    // While the test holds this lock, the node cannot finish a restart. `true` makes one start
+    // panic.
     let next_start = Arc::new(Mutex::new(false));
     let new = {
         let fails = Arc::clone(&fails);

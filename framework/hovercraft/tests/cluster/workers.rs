@@ -69,8 +69,8 @@ fn workers_execute_long_requests_and_only_the_one_that_panics_can_be_skipped() {
         assert_eq!(failure(finish(&mut pipelined, 1).remove(0)), (CallErrorKind::Skipped, Executed::No));
         assert_eq!(number(client.call(b"add a 1")), 201);
 
-        // The timer fires with one of the additions or with a tick entry. No addition is lost
-        // with it.
+        // The timer fires with one of the additions or with a tick entry. No addition is lost with
+        // it.
         pipelined.submit(b"doom a").unwrap();
         let mut outcomes = Vec::new();
         for _ in 0..20 {

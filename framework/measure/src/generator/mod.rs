@@ -1,5 +1,5 @@
-//! Load generator for a group. Each thread drives a [`Load`](crate::load::Load) and owns a
-//! socket and a client core for each of its logical clients.
+//! Load generator for a group. Each thread drives a [`Load`](crate::load::Load) and owns a socket
+//! and a client core for each of its logical clients.
 //!
 //! A server sees each logical client as a separate client, with its own address and session. A
 //! thread waits on the sockets of all its clients at once. The calling thread starts the threads,

@@ -31,8 +31,8 @@ pub fn ranks(count: usize, share: f64) -> Option<(usize, usize)> {
         let weight = (ln_choose + k as f64 * ln_in + (count - k) as f64 * ln_out).exp();
         below += weight;
         if below <= tail {
-            // P(at most k below) is small, so the quantile is unlikely to lie below value number k
-            // + 1.
+            // P(at most k below) is small, so the quantile is unlikely to lie below value number
+            // k + 1.
             lower = Some(k + 1);
         }
         if upper.is_none() && below >= 1.0 - tail && k < count {

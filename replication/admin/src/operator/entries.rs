@@ -1,4 +1,4 @@
-//! Copies executed log entries from a node (protocol.md §7.21).
+//! Copies executed log entries from a node (docs/internals/protocol/archive.md#archive-and-replay).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -71,8 +71,8 @@ impl Assembly {
         }
     }
 
-    /// Returns the query for a missing piece. It counts from the first incomplete record, which keeps
-    /// the node's walk through its log short.
+    /// Returns the query for a missing piece. It counts from the first incomplete record, which
+    /// keeps the node's walk through its log short.
     fn query(&self, number: u64, last: LogIndex) -> Entries {
         let offset = self.partial.len() as u64 + (number - self.next) * CHUNK_LEN as u64;
         Entries { first: self.first + self.records.len() as u64, last: Some(last), offset }

@@ -1,10 +1,11 @@
-//! The decisions of operator commands: `init`, membership changes, leader transfer, readiness, snapshots
-//! and backups (protocol.md §7.6, §7.10).
+//! The decisions of operator commands: `init`, membership changes, leader transfer, readiness,
+//! snapshots and backups (docs/internals/protocol/membership.md#membership,
+//! docs/internals/protocol/membership.md#clients-and-a-group-that-changes).
 //!
 //! # Contract
-//! An [`Operator`] runs one command at a time. Each command is `async` code, so that the
-//! compiler derives its state machine. A command needs no executor and no waker, because it waits
-//! only in [`Transport::completions`].
+//! An [`Operator`] runs one command at a time. Each command is `async` code, so that the compiler
+//! derives its state machine. A command needs no executor and no waker, because it waits only in
+//! [`Transport::completions`].
 //!
 //! | direction | what | through |
 //! |---|---|---|
@@ -16,15 +17,16 @@
 //! The runtime blocks in `completions`, so its futures are ready at the first poll. The simulator
 //! polls again when a reply has arrived or the time has passed.
 //!
-//! Datagrams may be lost, copied and late, and any node may fail during a command. The results mean:
+//! Datagrams may be lost, copied and late, and any node may fail during a command. The results
+//! mean:
 //!
-//! - A command only reaches the configured group, and one cluster of it: the one that has a leader, or
-//!   that of the node which the command names.
-//! - [`init`](Operator::init) begins a cluster only if all nodes that have answered were without data
-//!   at the same time.
+//! - A command only reaches the configured group, and one cluster of it: the one that has a leader,
+//!   or that of the node which the command names.
+//! - [`init`](Operator::init) begins a cluster only if all nodes that have answered were without
+//!   data at the same time.
 //! - A successful [`add`](Operator::add) or [`remove`](Operator::remove) is committed.
-//! - After [`wait_ready`](Operator::wait_ready), the awaited processes have had their data and their
-//!   votes at some time during the call.
+//! - After [`wait_ready`](Operator::wait_ready), the awaited processes have had their data and
+//!   their votes at some time during the call.
 //! - [`can_stop`](Operator::can_stop) agrees only if the other ready voters were a majority.
 //! - A [`backup`](Operator::backup) of the leader has every write that was acknowledged before the
 //!   call.
@@ -87,8 +89,8 @@ const REFUSAL_LASTS: Duration = Duration::from_millis(500);
 
 /// The admin client: sends administrative commands to a group and reads the status of its nodes.
 ///
-/// It learns the members from any running node among the [seeds](hovercraft_core::client::Endpoint::seeds), and the leader
-/// from any node that answers.
+/// It learns the members from any running node among the
+/// [seeds](hovercraft_core::client::Endpoint::seeds), and the leader from any node that answers.
 ///
 /// The commands are methods of `Operator<dyn Transport>`, so they are compiled once for all
 /// transports. An `Operator<T>` dereferences to that type, as a `Vec` does to a slice.
@@ -130,8 +132,8 @@ impl Attempts {
     /// Returns the precondition for sending `command` to the leader that has just sent `report`.
     ///
     /// # Errors
-    /// [`OperatorError::OtherIncarnation`] if the command would now add or remove another incarnation
-    /// than at its first attempt.
+    /// [`OperatorError::OtherIncarnation`] if the command would now add or remove another
+    /// incarnation than at its first attempt.
     fn precondition(&mut self, command: &AdminCommand, report: &MembersReport) -> Result<Precondition, OperatorError> {
         let membership = &report.membership;
         let node = match command {
@@ -207,8 +209,8 @@ impl<T: Transport + 'static> DerefMut for Operator<T> {
 }
 
 impl Operator<dyn Transport + '_> {
-    /// Lets the next command choose its cluster again. Otherwise all commands of this operator go to
-    /// the cluster that the first one has chosen.
+    /// Lets the next command choose its cluster again. Otherwise all commands of this operator go
+    /// to the cluster that the first one has chosen.
     pub fn forget_cluster(&mut self) {
         self.target.choose(ClusterId::UNKNOWN);
     }
@@ -243,16 +245,16 @@ impl Operator<dyn Transport + '_> {
         Ok(replies.into_iter().filter_map(|(_, reply)| StatusReport::decode(reply?).ok()).collect())
     }
 
-    /// Returns the newest membership that any node reports within `timeout`. Unless a cluster is chosen
-    /// already, chooses the one that has a leader.
+    /// Returns the newest membership that any node reports within `timeout`. Unless a cluster is
+    /// chosen already, chooses the one that has a leader.
     ///
     /// It returns early once a reporting node knows the leader, and either a majority of the voters
     /// agrees or all members have had time to answer.
     ///
     /// # Errors
-    /// [`OperatorError::NoReply`] if no node has answered, and [`OperatorError::TwoClusters`] if the
-    /// choice is ambiguous. If the only answers came from nodes that are waiting for a cluster, or that
-    /// belong to another group or cluster, the error says so.
+    /// [`OperatorError::NoReply`] if no node has answered, and [`OperatorError::TwoClusters`] if
+    /// the choice is ambiguous. If the only answers came from nodes that are waiting for a cluster,
+    /// or that belong to another group or cluster, the error says so.
     pub fn members(&mut self, timeout: Duration) -> BoxFuture<'_, Result<MembersReport, OperatorError>> {
         Box::pin(async move {
             let end = self.now() + timeout;
@@ -295,7 +297,8 @@ impl Operator<dyn Transport + '_> {
         })
     }
 
-    /// Returns the seeds, which change when their names get other addresses, and the last known members.
+    /// Returns the seeds, which change when their names get other addresses, and the last known
+    /// members.
     fn known_addresses(&mut self) -> Vec<Address> {
         let mut known = self.transport.with_endpoint(|endpoint, _| endpoint.seeds().to_vec());
         let further: Vec<Address> = self.learnt.iter().copied().filter(|at| !known.contains(at)).collect();
@@ -321,8 +324,9 @@ impl Operator<dyn Transport + '_> {
         Ok(report)
     }
 
-    /// Chooses the cluster to which `node` belongs, for a command that is about this node alone. Does
-    /// nothing if a cluster is chosen already, or if the node does not answer at a known address.
+    /// Chooses the cluster to which `node` belongs, for a command that is about this node alone.
+    /// Does nothing if a cluster is chosen already, or if the node does not answer at a known
+    /// address.
     async fn choose_cluster_of(&mut self, node: NodeId) -> Result<(), OperatorError> {
         let target = self.target;
         if target.is_chosen() {
@@ -407,8 +411,8 @@ impl Operator<dyn Transport + '_> {
     /// Sends a command to the current leader. Repeats it until the leader accepts it, refuses it
     /// permanently, or `timeout` has passed.
     ///
-    /// Repeating is harmless even if the command took effect and only its reply was lost, because
-    /// a command describes the desired state and not a change.
+    /// Repeating is harmless even if the command took effect and only its reply was lost, because a
+    /// command describes the desired state and not a change.
     ///
     /// # Errors
     /// Why the command was refused, and what to do about it.
@@ -517,8 +521,8 @@ impl Operator<dyn Transport + '_> {
         Ok(None)
     }
 
-    /// Reads the state of the node at `address`, and sends it a command for that state. If the state
-    /// changes in between, repeats both steps for at most `timeout`.
+    /// Reads the state of the node at `address`, and sends it a command for that state. If the
+    /// state changes in between, repeats both steps for at most `timeout`.
     ///
     /// # Errors
     /// Why the command was refused, and what to do about it.
@@ -626,8 +630,8 @@ impl Operator<dyn Transport + '_> {
         self.carry_out(&AdminCommand::Remove(node.into()), timeout, is_removed).await
     }
 
-    /// Transfers the leadership to the node `to`; with `None`, to any other node. Returns the leader
-    /// before the transfer, and a report that names the new one.
+    /// Transfers the leadership to the node `to`; with `None`, to any other node. Returns the
+    /// leader before the transfer, and a report that names the new one.
     ///
     /// # Errors
     /// Why the leader is still the same, or why that is unknown.
@@ -662,7 +666,8 @@ impl Operator<dyn Transport + '_> {
     }
 
     /// Skips the operation of the entry at `index` on which the leader's service has panicked, and
-    /// waits until the leader has got past that panic (protocol.md §7.9).
+    /// waits until the leader has got past that panic
+    /// (docs/internals/protocol/divergence.md#panics).
     ///
     /// An entry may bundle several operations. The command names the exact operation, so a late
     /// duplicate of the command cannot skip another one.
@@ -682,7 +687,8 @@ impl Operator<dyn Transport + '_> {
                 Some(position) => break position,
                 None if !status.skipped.contains(&index) => break 0,
                 None if status.applied >= index => return Ok(()),
-                // After an earlier skip, the leader replays its log, and may panic on another operation.
+                // After an earlier skip, the leader replays its log, and may panic on another
+                // operation.
                 None if self.now() < end => self.pause().await?,
                 None => {
                     let reasons = vec![format!("the leader has not executed entry {index} again yet")];
@@ -750,8 +756,8 @@ impl Operator<dyn Transport + '_> {
     ///
     /// # Errors
     /// [`OperatorError::HasLeader`] if any node of the group reports a leader, and the errors of
-    /// [`Operator::command_to`]. If the node's state changes before the command arrives, the command is
-    /// refused and not repeated, because the majority may have returned. After
+    /// [`Operator::command_to`]. If the node's state changes before the command arrives, the
+    /// command is refused and not repeated, because the majority may have returned. After
     /// [`OperatorError::Undecided`], the node may have recovered, or still do so.
     pub fn recover(
         &mut self,
@@ -811,13 +817,14 @@ impl Operator<dyn Transport + '_> {
             let mut attempts = Attempts::default();
             // When the command was last accepted, and in which term.
             let mut accepted: Option<(Instant, Term)> = None;
-            // An older membership proves nothing. A node that lags behind may report one from before a
-            // node joined, which looks like the result of its removal.
+            // An older membership proves nothing. A node that lags behind may report one from
+            // before a node joined, which looks like the result of its removal.
             let mut epoch_min = 0;
             loop {
                 if let Some(report) = self.members_for(&mut attempts, end).await? {
-                    // Only the leader can tell whether the present state contradicts a command. But a
-                    // transfer whose reply was lost must not be repeated: the new leader would obey.
+                    // Only the leader can tell whether the present state contradicts a command. But
+                    // a transfer whose reply was lost must not be repeated: the new leader would
+                    // obey.
                     let is_transfer = matches!(command, AdminCommand::Transfer(_));
                     if (accepted.is_some() || is_transfer && attempts.failure.is_some())
                         && report.membership.epoch >= epoch_min
@@ -897,8 +904,8 @@ impl Operator<dyn Transport + '_> {
         })
     }
 
-    /// Sends a request to several nodes at once. Each has `timeout` to answer; the result of a
-    /// node that does not reply is `None`.
+    /// Sends a request to several nodes at once. Each has `timeout` to answer; the result of a node
+    /// that does not reply is `None`.
     async fn ask(
         &mut self,
         nodes: &[Address],
@@ -908,8 +915,8 @@ impl Operator<dyn Transport + '_> {
         self.ask_until(nodes, request, timeout, |_| None).await
     }
 
-    /// Like [`Self::ask`], but if the replies so far suffice, `grace_after` returns how long to wait
-    /// for the other nodes.
+    /// Like [`Self::ask`], but if the replies so far suffice, `grace_after` returns how long to
+    /// wait for the other nodes.
     async fn ask_until(
         &mut self,
         nodes: &[Address],
@@ -1034,12 +1041,12 @@ pub struct ConfiguredNode {
     pub node: NodeId,
     /// The node's `requests` address, at which it receives admin commands.
     pub address: Address,
-    /// Whether the node joins the cluster later, instead of being an initial member (`join =
-    /// true`).
+    /// Whether the node joins the cluster later, instead of being an initial member
+    /// (`join = true`).
     pub joins: bool,
 }
 
-/// Initialization of a new cluster (protocol.md §7.5).
+/// Initialization of a new cluster (docs/internals/protocol/restart.md).
 impl Operator<dyn Transport + '_> {
     /// Forms a new cluster from the processes that are waiting at the addresses in `nodes`. Returns
     /// the first leader's membership report, once all these processes have stored their identities.
@@ -1067,8 +1074,8 @@ impl Operator<dyn Transport + '_> {
                 let why = format!("without {given_up} of the {all} first members, no majority of them is left");
                 return Err(InitError::Mismatch(why));
             }
-            // One round does not show that all nodes were without data at the same time. A node may have
-            // got the data after it was asked, from one that has lost it before it was asked.
+            // One round does not show that all nodes were without data at the same time. A node may
+            // have got the data after it was asked, from one that has lost it before it was asked.
             let mut before = None;
             let boot_ids = loop {
                 match self.waiting_processes(nodes, without).await {
@@ -1353,8 +1360,9 @@ impl Operator<dyn Transport + '_> {
         progress: &mut dyn FnMut(u64, u64),
     ) -> Result<Copied, BackupError> {
         // A follower may answer a client before the leader has executed the entry, or even knows
-        // that it is committed. But the leader has every such entry in its log. That holds for a halted
-        // leader too: operations before and behind the one that has panicked may be acknowledged.
+        // that it is committed. But the leader has every such entry in its log. That holds for a
+        // halted leader too: operations before and behind the one that has panicked may be
+        // acknowledged.
         let wanted = if wants_all { status.last } else { status.applied };
         let kept = self.snapshots(address).await?;
         let info = match snapshot_store.receiving().filter(|begun| kept.contains(begun)) {

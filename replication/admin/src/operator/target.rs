@@ -1,4 +1,5 @@
-//! Decides which cluster an operator's command is for (protocol.md §7.10).
+//! Decides which cluster an operator's command is for
+//! (docs/internals/protocol/membership.md#clients-and-a-group-that-changes).
 
 use hovercraft_core::admin::MembersReport;
 use hovercraft_core::id::{ClusterId, GroupId};
@@ -8,8 +9,8 @@ use super::error::OperatorError;
 
 /// The group that an operator's configuration names, and the cluster that its command has chosen.
 ///
-/// The configured addresses may lead to several clusters of the group, for example if a machine of a
-/// replaced cluster boots again. A command chooses one of them, and then ignores the others.
+/// The configured addresses may lead to several clusters of the group, for example if a machine of
+/// a replaced cluster boots again. A command chooses one of them, and then ignores the others.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Target {
     group: GroupId,

@@ -88,8 +88,8 @@ fn foreign_report() -> MembersReport {
     }
 }
 
-/// Returns an operator of group 2 with four configured nodes. Group 1 answers at the first `foreign`
-/// addresses, and the others are silent.
+/// Returns an operator of group 2 with four configured nodes. Group 1 answers at the first
+/// `foreign` addresses, and the others are silent.
 fn operator_among(foreign: u16) -> Operator<Network> {
     let contacts = Contacts {
         group_id: GroupId(2),

@@ -1,4 +1,5 @@
-//! The start of a node: under which identity it runs (protocol.md §7.5, §7.6).
+//! The start of a node: under which identity it runs (docs/internals/protocol/restart.md,
+//! docs/internals/protocol/membership.md#membership).
 //!
 //! **A process without data only asks to be added, and waits for ever.** It draws a boot id, and
 //! takes an identity only if a membership names that boot id. Such a membership comes from the
@@ -6,7 +7,8 @@
 //!
 //! # Contract
 //! The driver reads what earlier processes have left in the data directory ([`Found`]), and calls
-//! [`resume`]. If that has no result, the node needs its group, and the driver calls [`Start::run`].
+//! [`resume`]. If that has no result, the node needs its group, and the driver calls
+//! [`Start::run`].
 //!
 //! | direction | what | through |
 //! |---|---|---|
@@ -28,8 +30,8 @@
 //! | the store of a superseded incarnation | the same; if no member answers, the stored identity without a vote |
 //! | anything, in mode `unreplicated` | the first incarnation, because there is no group to vote in |
 //!
-//! A leader adds the node as a learner, after it has removed the node's last incarnation. The learner
-//! becomes a voter when it has caught up.
+//! A leader adds the node as a learner, after it has removed the node's last incarnation. The
+//! learner becomes a voter when it has caught up.
 
 mod config;
 mod host;

@@ -23,7 +23,8 @@ use crate::{Archive, ArchiveError, History, Signer};
 
 /// Time limit of one search for the leader. The entries in memory wait that long for their segment.
 const SEARCH_TIME: Duration = Duration::from_secs(1);
-/// Time limit for the last entries. Supervisors typically kill a process 30 s after asking it to stop.
+/// Time limit for the last entries. Supervisors typically kill a process 30 s after asking it to
+/// stop.
 const FINISH_TIME: Duration = Duration::from_secs(10);
 /// Pause while a node loads entries from its disk.
 const LOADING_PAUSE: Duration = Duration::from_millis(2);
@@ -105,8 +106,8 @@ pub struct Status {
     /// Index of the last entry that is no longer only in memory.
     pub archived: LogIndex,
     /// Time since the last moment up to which everything that the leader had executed can be
-    /// recovered. It stays low while the cluster is idle, and grows while there is no usable base. At
-    /// first it counts from the start of the archiver.
+    /// recovered. It stays low while the cluster is idle, and grows while there is no usable base.
+    /// At first it counts from the start of the archiver.
     pub age: Duration,
     /// Whether the archive has been up to date since the start, so that `age` is a real bound.
     pub has_caught_up: bool,
@@ -123,9 +124,9 @@ pub struct Status {
 /// Copies every entry that a cluster executes into an archive.
 ///
 /// The driver locks the directory and calls [`step`](Self::step) in a loop. Whenever
-/// [`start_base`](Self::start_base) says so, it takes a backup through a [`Staging`](crate::Staging) area,
-/// concurrently and with another operator. Otherwise a base that takes longer than the nodes keep their
-/// logs would always be followed by a gap.
+/// [`start_base`](Self::start_base) says so, it takes a backup through a
+/// [`Staging`](crate::Staging) area, concurrently and with another operator. Otherwise a base that
+/// takes longer than the nodes keep their logs would always be followed by a gap.
 pub struct Archiver {
     files: Files,
     directory: PathBuf,
@@ -155,7 +156,8 @@ struct Following {
     schedule: Schedule,
     /// When the oldest entry that is only in memory was fetched.
     unwritten_since: Option<Instant>,
-    /// A moment whose entries are not all fetched yet. A steady lag would never reach the newest one.
+    /// A moment whose entries are not all fetched yet. A steady lag would never reach the newest
+    /// one.
     goal: Option<Moment>,
     /// The latest moment whose entries are all fetched.
     fetched_at: Option<Instant>,
@@ -205,8 +207,8 @@ impl Archiver {
         }
     }
 
-    /// Fetches one batch of entries, writes a segment if one is due, and pauses if there is nothing to
-    /// do. It takes a few seconds at most.
+    /// Fetches one batch of entries, writes a segment if one is due, and pauses if there is nothing
+    /// to do. It takes a few seconds at most.
     ///
     /// # Errors
     /// A lasting failure. The fetched entries are written first, if possible.
@@ -247,8 +249,8 @@ impl Archiver {
         })
     }
 
-    /// Tries for up to ten seconds to fetch what the leader has executed so far, and writes all entries
-    /// that are in memory.
+    /// Tries for up to ten seconds to fetch what the leader has executed so far, and writes all
+    /// entries that are in memory.
     ///
     /// # Errors
     /// The archive cannot be written.
@@ -280,8 +282,8 @@ impl Archiver {
         true
     }
 
-    /// Returns the cluster whose newest entries this archiver takes for recoverable, if any. It does not
-    /// read its files again, so the driver should check them now and then.
+    /// Returns the cluster whose newest entries this archiver takes for recoverable, if any. It
+    /// does not read its files again, so the driver should check them now and then.
     pub fn recoverable(&self) -> Option<ClusterId> {
         let following = self.following.as_ref().filter(|following| following.schedule.has_base())?;
         Some(following.tail.cluster())
@@ -369,8 +371,8 @@ impl Archiver {
         Ok(self.track(Moment { at: asked_at, executed: leader_status.executed }, &batch))
     }
 
-    /// Chooses the entry after which to fetch. `compacted` names the cluster whose nodes no longer have
-    /// the entry after its last segment.
+    /// Chooses the entry after which to fetch. `compacted` names the cluster whose nodes no longer
+    /// have the entry after its last segment.
     async fn start(
         &mut self,
         operator: &mut Operator<dyn Transport>,
@@ -392,8 +394,8 @@ impl Archiver {
         let history = History::list(&self.files, &self.directory, cluster, bases).map_err(ArchiveError::from)?;
         history.sync_names().map_err(ArchiveError::from)?;
 
-        // The oldest base that the leader's log continues gives the longest range. Failing that, another
-        // member may still have the entries after the newest one.
+        // The oldest base that the leader's log continues gives the longest range. Failing that,
+        // another member may still have the entries after the newest one.
         let continued = bases.iter().find(|base| base.info.index + 1 >= status.oldest);
         let base = if has_gap { continued } else { continued.or(bases.last()) };
         let resumed = if has_gap { None } else { Tail::after_segments(&history)? };

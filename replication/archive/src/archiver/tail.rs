@@ -15,8 +15,8 @@ use hovercraft_storage::backups::Backup;
 use crate::segment::{Header, SegmentFile};
 use crate::{ArchiveError, History, Signer, Unsigned};
 
-/// Maximum number of hashes that wait for their entries. Further ones are dropped, because each hash
-/// also covers the replies to all earlier entries.
+/// Maximum number of hashes that wait for their entries. Further ones are dropped, because each
+/// hash also covers the replies to all earlier entries.
 const HASHES_MAX: usize = 4096;
 
 /// The last fetched entry, and the entries that are not in a segment yet.
@@ -29,8 +29,8 @@ pub(super) struct Tail {
     term: Term,
     records: Vec<u8>,
     hashes: VecDeque<ConfirmedHash>,
-    /// The leader's clock after the entry before `header.exact_from`, if this process has only estimated
-    /// the times up to there.
+    /// The leader's clock after the entry before `header.exact_from`, if this process has only
+    /// estimated the times up to there.
     exact_clock: Option<LogClock>,
 }
 
@@ -155,7 +155,8 @@ impl Tail {
         let clock = self.header.clock;
         let computed = Entry::parse(&record.entry).map_or(clock, |entry| clock.after(&entry, &record.body));
 
-        // An estimate is too early if the clock stands still because of a correction before the base.
+        // An estimate is too early if the clock stands still because of a correction before the
+        // base.
         let index = self.fetched() + 1;
         match self.exact_clock {
             Some(exact) if index + 1 == self.header.exact_from && exact.now() >= computed.now() => exact,

@@ -1,5 +1,5 @@
-//! Keys of a cluster: where they are stored, what is derived from them, and the
-//! [packet protectors](r2p2_seal::PacketProtector) that use them (protocol.md §3.5).
+//! Keys of a cluster: where they are stored, what is derived from them, and the [packet
+//! protectors](r2p2_seal::PacketProtector) that use them (docs/internals/protocol/keys.md).
 //!
 //! The key file of a cluster has three secrets. [`ClusterSecrets`] derives all other keys.
 //!
@@ -269,8 +269,8 @@ impl Keys {
         backup::verify(&self.backups().collect::<Vec<_>>(), path)
     }
 
-    /// Returns the signatures of an archive's segment with these `contents`, one for each accepted key
-    /// epoch. The first is in use. There are none unless this is the key file of the cluster.
+    /// Returns the signatures of an archive's segment with these `contents`, one for each accepted
+    /// key epoch. The first is in use. There are none unless this is the key file of the cluster.
     pub fn segment_signatures(&self, contents: &[u8]) -> impl Iterator<Item = [u8; Secret::LEN]> {
         self.members().iter().map(|(_, secret)| {
             let mut tagger = secret.derive("archives").tagger();

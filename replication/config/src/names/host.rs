@@ -2,8 +2,8 @@
 //! `node-1:7400`.
 //!
 //! A name server forgets the name of a container that is down, and the other nodes must still
-//! start. So such a name gets a placeholder address. When the node appears, it is treated as a
-//! node that has changed its address.
+//! start. So such a name gets a placeholder address. When the node appears, it is treated as a node
+//! that has changed its address.
 
 use std::net::{IpAddr, Ipv6Addr, UdpSocket};
 

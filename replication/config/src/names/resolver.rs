@@ -1,7 +1,8 @@
 //! A time limit for the look-ups of names.
 //!
-//! The resolver of the C library cannot be interrupted, and waits for 10 s or more for each name if no
-//! name server answers. So each look-up gets a thread, which is left behind when the time is over.
+//! The resolver of the C library cannot be interrupted, and waits for 10 s or more for each name if
+//! no name server answers. So each look-up gets a thread, which is left behind when the time is
+//! over.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -101,7 +102,8 @@ impl LookUps {
             if let Some(Some(reply)) = self.answers.get(name) {
                 return reply.clone();
             }
-            // One node is enough for a client, which then needs the rest of the time for its request.
+            // One node is enough for a client, which then needs the rest of the time for its
+            // request.
             let has_host =
                 self.answers.iter().any(|(name, reply)| !srv::is_service(name) && matches!(reply, Some(Ok(_))));
             let timeout = if has_host { self.timeout / 2 } else { self.timeout };

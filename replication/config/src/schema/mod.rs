@@ -25,8 +25,8 @@ use super::error::Problem;
 /// The doc comment of a field is its help for operators. A block after `with` adds members that are
 /// not fields of this table, such as nested tables.
 ///
-/// `via Name` also declares a private twin of the struct that serde fills directly, for a section whose
-/// own `Deserialize` does more than that.
+/// `via Name` also declares a private twin of the struct that serde fills directly, for a section
+/// whose own `Deserialize` does more than that.
 macro_rules! section {
     (
         $(#[$attribute:meta])*

@@ -4,9 +4,9 @@
 //! file itself, each directory on the way to it, and each symbolic link. A sticky directory such as
 //! `/tmp` is fine on the way, because other users can neither remove nor rename our entries in it.
 //!
-//! [`check`] is the one rule, and the other functions combine it with a use. There is no race between
-//! them: the check goes from the first component to the last, and no other user can change a
-//! component that has passed. Only a missing component can still appear. So the functions create
+//! [`check`] is the one rule, and the other functions combine it with a use. There is no race
+//! between them: the check goes from the first component to the last, and no other user can change
+//! a component that has passed. Only a missing component can still appear. So the functions create
 //! missing ones exclusively, and never use one that they have not checked.
 //!
 //! Errors have the kind [`PermissionDenied`](io::ErrorKind::PermissionDenied), and contain an
@@ -87,8 +87,8 @@ impl From<Untrusted> for io::Error {
     }
 }
 
-/// Checks that only this user and root can change what `path` names. Returns whether it exists. Of a
-/// missing path, the part that exists is checked.
+/// Checks that only this user and root can change what `path` names. Returns whether it exists. Of
+/// a missing path, the part that exists is checked.
 ///
 /// # Errors
 /// [`Untrusted`], or the reason why a component cannot be inspected.

@@ -72,8 +72,8 @@ fn is_member(gid: u32) -> bool {
     gid == own || groups[..usize::try_from(count).unwrap_or(0)].contains(&gid)
 }
 
-/// Whether a directory is a volume that root has mounted into a container. Such a directory often has
-/// mode 777, although it is read-only or only the processes of one pod can reach it.
+/// Whether a directory is a volume that root has mounted into a container. Such a directory often
+/// has mode 777, although it is read-only or only the processes of one pod can reach it.
 fn is_volume_of_container(path: &Path, found: &Metadata) -> bool {
     let is_mount_point = || fs::metadata(path.join("..")).is_ok_and(|above| above.dev() != found.dev());
     found.is_dir() && found.uid() == 0 && is_mount_point() && (is_in_pod() || is_read_only(path))

@@ -1,5 +1,5 @@
-//! Blocking clients for tools. [`Operator`] administers a cluster, and [`status()`] reads the status of
-//! one node.
+//! Blocking clients for tools. [`Operator`] administers a cluster, and [`status()`] reads the
+//! status of one node.
 
 mod operator;
 mod status;

@@ -49,7 +49,8 @@ impl Operator {
         self.core.forget_cluster();
     }
 
-    /// Returns another cluster of the group that has answered; see [`operator::Operator::ignored_cluster`].
+    /// Returns another cluster of the group that has answered; see
+    /// [`operator::Operator::ignored_cluster`].
     pub const fn ignored_cluster(&self) -> Option<(hovercraft_core::ClusterId, Address)> {
         self.core.ignored_cluster()
     }

@@ -34,8 +34,8 @@ pub fn status(options: &ClientOptions, node: NodeId) -> Result<StatusReport, Sta
     }
 }
 
-/// Returns the status of the gateway, router or aggregator at `address`. Waits for its reply for
-/// at most [`ClientOptions::timeout`].
+/// Returns the status of the gateway, router or aggregator at `address`. Waits for its reply for at
+/// most [`ClientOptions::timeout`].
 ///
 /// # Errors
 /// Why no status was received, and what to do about it.

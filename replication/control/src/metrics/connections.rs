@@ -163,7 +163,8 @@ impl Connections {
     }
 }
 
-/// Returns an unguessable token. A client's key file has none, and must not open the metrics to all.
+/// Returns an unguessable token. A client's key file has none, and must not open the metrics to
+/// all.
 fn unknown_token() -> String {
     entropy::secret().map(|byte| format!("{byte:02x}")).concat()
 }

@@ -29,9 +29,9 @@ pub(super) enum Request {
 
 impl Request {
     /// Parses the bytes received so far as an HTTP request. Returns `None` if the request is
-    /// incomplete. If `token` is set, a request for the metrics must carry it (`Authorization:
-    /// Bearer`). `is_exempt` waives the token, except for requests that a browser sends on behalf
-    /// of a web page.
+    /// incomplete. If `token` is set, a request for the metrics must carry it
+    /// (`Authorization: Bearer`). `is_exempt` waives the token, except for requests that a browser
+    /// sends on behalf of a web page.
     pub(super) fn parse(received: &[u8], token: Option<&str>, is_exempt: bool) -> Option<Self> {
         let mut fields = [httparse::EMPTY_HEADER; FIELDS_MAX];
         let mut request = httparse::Request::new(&mut fields);

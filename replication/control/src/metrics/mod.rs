@@ -7,13 +7,13 @@
 //! | `/readyz` | status 200 if the process also takes its full part in the group, else 503 with the reason |
 //!
 //! A [`MetricsServer`] is a thread that serves all connections. For a request, it asks for the
-//! status of the node or role with a datagram, like an operator, and converts the reply. So
-//! metrics cost the other threads nothing while no client reads them, and they contain only what
-//! any operator can see. The service's own metrics come from a local read of the node's replica.
-//! An archiver answers no datagrams, so it publishes its progress to [`ArchiverMetrics`].
+//! status of the node or role with a datagram, like an operator, and converts the reply. So metrics
+//! cost the other threads nothing while no client reads them, and they contain only what any
+//! operator can see. The service's own metrics come from a local read of the node's replica. An
+//! archiver answers no datagrams, so it publishes its progress to [`ArchiverMetrics`].
 //!
-//! The server of a node outlives the node's restarts. In between, `/livez` succeeds, and the other two
-//! paths return 503 with the reason.
+//! The server of a node outlives the node's restarts. In between, `/livez` succeeds, and the other
+//! two paths return 503 with the reason.
 //!
 //! `/metrics` demands a token that is derived from the cluster's key. At a loopback address it
 //! exempts this user and root, who can read the key file anyway, but not a web page in their
@@ -123,7 +123,8 @@ impl MetricsListener {
         self.spawn(&keys, move |request| reporter.answer(request))
     }
 
-    /// Starts the server's thread. `answer` gets the valid, authorized requests for the three paths.
+    /// Starts the server's thread. `answer` gets the valid, authorized requests for the three
+    /// paths.
     fn spawn(
         self,
         keys: &KeySource,

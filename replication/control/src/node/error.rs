@@ -15,8 +15,8 @@ use r2p2_udp::SetupError;
 /// The reason why a node could not start, or has stopped.
 ///
 /// The message says what happened and what to do. If the operating system reported the failure, its
-/// [`io::Error`] is the [`source`](Error::source). The alternate format, `{:#}`, includes that error
-/// in the message.
+/// [`io::Error`] is the [`source`](Error::source). The alternate format, `{:#}`, includes that
+/// error in the message.
 #[derive(Clone)]
 pub struct NodeError {
     node: NodeId,
@@ -30,8 +30,8 @@ pub struct NodeError {
 pub enum NodeErrorKind {
     /// The configuration is invalid, or does not list the node.
     Config,
-    /// This build is incompatible with the stored data or with the cluster, or replaying the log gave
-    /// different replies. A restart would fail in the same way.
+    /// This build is incompatible with the stored data or with the cluster, or replaying the log
+    /// gave different replies. A restart would fail in the same way.
     Incompatible,
     /// The key file cannot be used.
     Key,

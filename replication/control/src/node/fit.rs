@@ -1,5 +1,6 @@
 //! Checks the configuration, the data directory, and that the program is compatible with the node's
-//! data, before the node votes or changes a file (protocol.md §7.11).
+//! data, before the node votes or changes a file
+//! (docs/internals/protocol/upgrades.md#rolling-upgrade).
 //!
 //! The check of the data reads the journal and loads the snapshot, which the start then does again.
 //! So a [`Stamp`] remembers the program that has passed, and an ordinary restart skips the check.

@@ -92,7 +92,8 @@ impl Unidentified {
         storage::check_trusted(&path)?;
         let find = || DiskStorage::find(&path, group, node, &store_config(safety));
         let (data, store) = match find() {
-            // sled cannot open a database whose creation was interrupted. No journal had been begun.
+            // sled cannot open a database whose creation was interrupted. No journal had been
+            // begun.
             (Data::Damaged { .. }, _) if has_only_manifest(&path) => {
                 std::fs::remove_dir_all(path.join(MANIFEST)).map_err(io_error)?;
                 find()
@@ -264,7 +265,8 @@ impl Host for ThisHost<'_> {
     }
 
     fn receive(&mut self) -> Option<(Socket, Address, Bytes)> {
-        // A node that is about to restart with new data must not tell `cluster init` that it has none.
+        // A node that is about to restart with new data must not tell `cluster init` that it has
+        // none.
         self.sockets.take().filter(|(socket, ..)| *socket == Socket::Peers || !self.files.has_got_data())
     }
 

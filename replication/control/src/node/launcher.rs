@@ -28,8 +28,9 @@ pub(super) type Run = JoinHandle<Result<(), RunError>>;
 pub(super) struct Launcher {
     config: ClusterConfig,
     entry: NodeEntry,
-    /// All runs use the interface of the first, because the process may have dropped the capabilities to
-    /// attach to another. If that interface is gone, the sockets carry all datagrams.
+    /// All runs use the interface of the first, because the process may have dropped the
+    /// capabilities to attach to another. If that interface is gone, the sockets carry all
+    /// datagrams.
     provider: Provider,
     name: String,
     factory: ServiceFactory,
@@ -39,8 +40,9 @@ pub(super) struct Launcher {
 }
 
 impl Launcher {
-    /// Checks the configuration. Restarts must not repeat this: it opens sockets to find the machine's
-    /// addresses, so running out of file descriptors would make the configuration look invalid.
+    /// Checks the configuration. Restarts must not repeat this: it opens sockets to find the
+    /// machine's addresses, so running out of file descriptors would make the configuration look
+    /// invalid.
     pub(super) fn new(
         config: &ClusterConfig,
         name: &str,

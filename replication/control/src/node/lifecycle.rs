@@ -122,7 +122,8 @@ impl Lifecycle {
 
     /// Says why the node is not running, or returns `None` if it is.
     ///
-    /// Health checks need no key, so this has only the kind of an error. Its message can quote a request.
+    /// Health checks need no key, so this has only the kind of an error. Its message can quote a
+    /// request.
     pub(super) fn outage(&self) -> Option<String> {
         let state = self.lock();
         Some(match (&state.phase, &state.last_error) {

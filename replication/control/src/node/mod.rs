@@ -1,16 +1,16 @@
-//! Starts and supervises a node. This module also has the dry run of a start, and the restore from a
-//! backup.
+//! Starts and supervises a node. This module also has the dry run of a start, and the restore from
+//! a backup.
 //!
-//! A [`Supervisor`] is the handle to a node. Each *run* of the node checks its build, determines its
-//! identity, and hands over to the [runtime](hovercraft_runtime::node). When a run fails, the supervisor
-//! thread starts another one or gives up. The `node` command and `hovercraft::Node` differ only in
-//! [`OnFailure`].
+//! A [`Supervisor`] is the handle to a node. Each *run* of the node checks its build, determines
+//! its identity, and hands over to the [runtime](hovercraft_runtime::node). When a run fails, the
+//! supervisor thread starts another one or gives up. The `node` command and `hovercraft::Node`
+//! differ only in [`OnFailure`].
 //!
 //! # Files
-//! A durable node keeps its data in its directory below `data_dir`, and continues from there. A node
-//! without data waits on its network thread until its group adds it, or until [`init`] begins a
-//! cluster (protocol.md §7.5). So does a node whose store is stale or cannot be loaded; it keeps
-//! those files aside.
+//! A durable node keeps its data in its directory below `data_dir`, and continues from there. A
+//! node without data waits on its network thread until its group adds it, or until [`init`] begins
+//! a cluster (docs/internals/protocol/restart.md). So does a node whose store is stale or cannot be
+//! loaded; it keeps those files aside.
 //!
 //! A node whose program does not fit its data or its cluster changes none of these files.
 

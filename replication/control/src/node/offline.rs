@@ -52,8 +52,8 @@ impl From<StorageError> for OfflineError {
 
 /// Loads backups into new copies of a service.
 ///
-/// If the [storage engines](hovercraft_runtime::storage::Engines) are installed, tables are unpacked into
-/// the system's temporary directory, so they may be larger than memory.
+/// If the [storage engines](hovercraft_runtime::storage::Engines) are installed, tables are
+/// unpacked into the system's temporary directory, so they may be larger than memory.
 #[derive(Debug)]
 pub struct Offline {
     config: ClusterConfig,
@@ -67,7 +67,8 @@ impl Offline {
         Self { config, name: name.to_owned(), factory: factory.clone() }
     }
 
-    /// Loads `backup`, read from the file `path`, and passes it to `work` on a thread with a node's stack.
+    /// Loads `backup`, read from the file `path`, and passes it to `work` on a thread with a node's
+    /// stack.
     ///
     /// # Errors
     /// The service cannot be created, or cannot load the backup.
@@ -85,8 +86,8 @@ impl Offline {
         on_service_stack(replay).map_err(OfflineError::Thread)?
     }
 
-    /// Loads `backup`, read from the file `path`, and returns the reply to the read `request`. The service
-    /// sees an operator without a session, at the backup's last entry.
+    /// Loads `backup`, read from the file `path`, and returns the reply to the read `request`. The
+    /// service sees an operator without a session, at the backup's last entry.
     ///
     /// # Errors
     /// See [`OfflineError`]. The request is checked before the state is loaded.

@@ -22,8 +22,8 @@ use crate::admin::Operator;
 use crate::metrics::MetricsListener;
 
 /// Performs a dry run of the start of `node`. Returns the state with which it would start, and the
-/// first error in each of its keys, datapath, ports and data. An invalid configuration ends the run at
-/// once. A datapath that bypasses the kernel stays attached until the process exits.
+/// first error in each of its keys, datapath, ports and data. An invalid configuration ends the run
+/// at once. A datapath that bypasses the kernel stays attached until the process exits.
 pub fn rehearse(config: &ClusterConfig, node: NodeId) -> (StoredState, Vec<StartError>) {
     let entry = match own_entry(config, node) {
         Ok(entry) => entry,
@@ -71,7 +71,8 @@ fn only_untrusted(error: StorageError) -> Result<(), StorageError> {
     if matches!(error, StorageError::Untrusted(_)) { Err(error) } else { Ok(()) }
 }
 
-/// Returns the `requests` addresses of the other nodes in the group of `node`, by the configuration.
+/// Returns the `requests` addresses of the other nodes in the group of `node`, by the
+/// configuration.
 fn other_nodes(config: &ClusterConfig, node: NodeId) -> Vec<Address> {
     let others = config.nodes.iter().filter(|entry| entry.node() != node && config.mode != Mode::Unreplicated);
     others.map(|entry| entry.requests).collect()

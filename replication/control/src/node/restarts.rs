@@ -43,7 +43,8 @@ pub(super) enum Next {
 pub(super) struct RestartPolicy {
     on_failure: OnFailure,
     durability: Durability,
-    /// Whether the state exists only in this node's memory, so that a restart would lose it unnoticed.
+    /// Whether the state exists only in this node's memory, so that a restart would lose it
+    /// unnoticed.
     is_only_copy: bool,
     repairs: Vec<Instant>,
     backoff: Duration,

@@ -84,11 +84,11 @@ pub fn check_restore(config: &ClusterConfig, node: NodeId) -> Result<(), Restore
 /// all initial nodes of `config`. Call this function for each of them.
 ///
 /// Writes after the snapshot are lost. The new group is another cluster, whose first entry ends all
-/// sessions (protocol.md §3.7).
+/// sessions (docs/internals/protocol/clusters.md#timelines).
 ///
 /// # Errors
-/// Why the data cannot be restored. An incomplete copy of the backup is removed. If a partly written
-/// data directory remains, as after a crash, a node refuses to start with it.
+/// Why the data cannot be restored. An incomplete copy of the backup is removed. If a partly
+/// written data directory remains, as after a crash, a node refuses to start with it.
 pub fn restore(
     config: &ClusterConfig,
     node: NodeId,
@@ -116,7 +116,8 @@ pub fn restore(
             RestoreError::Refused(RestoreRefusal::Version) => RestoreNodeError::Version,
             RestoreError::Refused(RestoreRefusal::NoMember) => config.no_such_node(node).into(),
             RestoreError::Storage(error) => {
-                // Without a journal beside it, the copy belongs to no node. Another restore may hold its lock.
+                // Without a journal beside it, the copy belongs to no node. Another restore may
+                // hold its lock.
                 let is_alone = files().list(&path).is_ok_and(|names| names == [SNAPSHOTS]);
                 if is_alone && !matches!(error, StorageError::InUse(_)) {
                     _ = std::fs::remove_dir_all(path.join(SNAPSHOTS));

@@ -19,7 +19,8 @@ use super::lifecycle::Lifecycle;
 use super::restarts::{Next, OnFailure, RestartPolicy};
 use crate::metrics;
 
-/// Time without progress after which a node counts as hung. It is `WatchdogSec` of the systemd unit.
+/// Time without progress after which a node counts as hung. It is `WatchdogSec` of the systemd
+/// unit.
 const HUNG_AFTER: Duration = Duration::from_secs(30);
 
 /// A cloneable handle to a supervised node in this process. Dropping the last clone stops the node
@@ -38,7 +39,8 @@ pub struct Supervisor {
 impl Supervisor {
     /// Starts node `id` on this thread, and then a thread that restarts it after failures.
     ///
-    /// A durable node needs the [storage engines](hovercraft_runtime::storage::Engines) to be installed.
+    /// A durable node needs the [storage engines](hovercraft_runtime::storage::Engines) to be
+    /// installed.
     ///
     /// # Errors
     /// Why the first start failed. It is not retried.
@@ -124,8 +126,9 @@ impl Supervisor {
         self.lifecycle.outcome().is_none() && self.stalled_for() < HUNG_AFTER
     }
 
-    /// Wakes the network thread, and returns for how long it has not reacted to earlier calls. That is
-    /// zero if it has made progress since the last call, and for the first ten minutes of a restart.
+    /// Wakes the network thread, and returns for how long it has not reacted to earlier calls. That
+    /// is zero if it has made progress since the last call, and for the first ten minutes of a
+    /// restart.
     pub fn stalled_for(&self) -> Duration {
         self.lifecycle.stalled_for()
     }
@@ -228,7 +231,8 @@ impl Supervision {
         run.join().unwrap_or(Err(RunError::Panicked { node: self.lifecycle.id(), thread: "network" }))
     }
 
-    /// Makes a request to stop wake this thread. That also closes the descriptor of the last run's waker.
+    /// Makes a request to stop wake this thread. That also closes the descriptor of the last run's
+    /// waker.
     fn attach_to_stopper(&self) {
         let this_thread = thread::current();
         self.lifecycle.stopper().attach(Waker::new(move || this_thread.unpark()));

@@ -237,8 +237,8 @@ fn options(config: &ClusterConfig, datagram_max: usize) -> RoleOptions {
 }
 
 /// Starts a gateway, router or aggregator, whose thread `run` spawns. `protector` derives its
-/// configuration for encrypting and authenticating packets from the keys, and is called again whenever
-/// the key file is replaced.
+/// configuration for encrypting and authenticating packets from the keys, and is called again
+/// whenever the key file is replaced.
 fn start(
     config: &ClusterConfig,
     run: impl FnOnce(RoleOptions) -> Result<RunningRole, shell::RoleStartError>,

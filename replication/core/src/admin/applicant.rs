@@ -4,7 +4,7 @@ use super::command::{InvalidCommand, host, node_id};
 use crate::id::{Incarnation, NodeId};
 use crate::membership::{Addresses, HostName, UNCLAIMED};
 
-/// A node that is to become a member (protocol.md §7.5).
+/// A node that is to become a member (docs/internals/protocol/restart.md).
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Applicant {
     /// The node.

@@ -91,7 +91,7 @@ pub enum AdminCommand {
     AcceptTime(()),
     /// Lets the receiving node replace its state with that of this node, which must be the leader.
     /// It applies if no majority agrees on a state, or if the receiver has diverged and is waiting
-    /// for an operator's decision (protocol.md §7.13).
+    /// for an operator's decision (docs/internals/protocol/divergence.md#replicas-that-differ).
     #[prost(uint32, tag = "17")]
     AcceptState(u32),
     /// Keeps the active version of the service, even if all members run a newer build.
@@ -100,7 +100,8 @@ pub enum AdminCommand {
     /// Allows upgrades again after `Hold`.
     #[prost(message, tag = "19")]
     Release(Release),
-    /// Reads executed log entries. The reply is an [`EntriesReport`](super::EntriesReport) or a refusal.
+    /// Reads executed log entries. The reply is an [`EntriesReport`](super::EntriesReport) or a
+    /// refusal.
     #[prost(message, tag = "20")]
     Entries(Entries),
 }
@@ -221,8 +222,8 @@ impl AdminCommand {
 
     /// Returns whether the command only takes effect if its [`Precondition`] holds.
     ///
-    /// `Init` and a process's own `Add` name boot ids instead, because their senders have no cluster
-    /// yet. `Chunk` and `Entries` change nothing.
+    /// `Init` and a process's own `Add` name boot ids instead, because their senders have no
+    /// cluster yet. `Chunk` and `Entries` change nothing.
     pub fn has_precondition(&self) -> bool {
         match self {
             Self::Init(_) | Self::Chunk(_) | Self::Entries(_) => false,
@@ -234,7 +235,8 @@ impl AdminCommand {
 
 impl Founders {
     /// Maps each initial member to the boot id of the process that is waiting to start as that
-    /// member. With [`UNCLAIMED`](crate::membership::UNCLAIMED), the cluster starts without the node.
+    /// member. With [`UNCLAIMED`](crate::membership::UNCLAIMED), the cluster starts without the
+    /// node.
     pub fn new(boot_ids: &BTreeMap<NodeId, u64>) -> Self {
         Self { boot_ids: boot_ids.iter().map(|(node, boot_id)| ((*node).into(), *boot_id)).collect() }
     }

@@ -1,4 +1,5 @@
-//! The query with which an archiver copies executed log entries, and its reply (protocol.md §7.21).
+//! The query with which an archiver copies executed log entries, and its reply
+//! (docs/internals/protocol/archive.md#archive-and-replay).
 
 use std::collections::BTreeMap;
 
@@ -15,14 +16,15 @@ const MARK: u8 = 0xfe;
 
 /// Asks for one piece of the concatenated [records](crate::storage::StoredRecord) of a log range.
 ///
-/// The pieces are addressed by byte, so a client can have many queries in flight although it does not
-/// know the sizes of the entries.
+/// The pieces are addressed by byte, so a client can have many queries in flight although it does
+/// not know the sizes of the entries.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Entries {
     /// Index of the first entry.
     #[prost(uint64, tag = "1")]
     pub first: LogIndex,
-    /// Index of the last entry. `None` stands for the last executed one, and also asks for a [`LogStatus`].
+    /// Index of the last entry. `None` stands for the last executed one, and also asks for a
+    /// [`LogStatus`].
     #[prost(uint64, optional, tag = "2")]
     pub last: Option<LogIndex>,
     /// Offset of the piece in bytes, from the start of the first record.
@@ -42,8 +44,8 @@ pub struct EntriesReport {
     /// Id of the cluster whose log this is.
     #[prost(fixed64, tag = "1")]
     pub cluster: u64,
-    /// The requested bytes. There are [`CHUNK_LEN`](crate::snapshot::CHUNK_LEN) of them, unless the range
-    /// ends, or the next entry is not in the node's memory. The node then loads it if it can.
+    /// The requested bytes. There are [`CHUNK_LEN`](crate::snapshot::CHUNK_LEN) of them, unless the
+    /// range ends, or the next entry is not in the node's memory. The node then loads it if it can.
     #[prost(bytes = "bytes", tag = "2")]
     pub piece: Bytes,
     /// Present if the query names no last entry.
@@ -63,15 +65,16 @@ pub struct LogStatus {
     /// Index of the last entry that the node has executed.
     #[prost(uint64, tag = "3")]
     pub executed: LogIndex,
-    /// Term of the entry before the requested ones, or of the last executed entry if that is earlier.
-    /// `None` if the node no longer knows it.
+    /// Term of the entry before the requested ones, or of the last executed entry if that is
+    /// earlier. `None` if the node no longer knows it.
     #[prost(uint64, optional, tag = "4")]
     pub previous_term: Option<Term>,
     /// The clock after the last executed entry.
     #[prost(message, required, tag = "5")]
     pub clock: LogClock,
-    /// A replay from a backup before this index may fail. The version changed there, which later builds
-    /// may be unable to repeat, or the replicas agreed on a state again after they had differed.
+    /// A replay from a backup before this index may fail. The version changed there, which later
+    /// builds may be unable to repeat, or the replicas agreed on a state again after they had
+    /// differed.
     #[prost(uint64, tag = "6")]
     pub base_min: LogIndex,
     /// The newest state hash that a quorum has confirmed to this node.
@@ -105,7 +108,8 @@ impl ConfirmedHash {
         self.index
     }
 
-    /// Whether `digest`, computed by a build with this `version` of the service, is of the same state.
+    /// Whether `digest`, computed by a build with this `version` of the service, is of the same
+    /// state.
     pub fn matches(&self, digest: StateDigest, version: u32) -> bool {
         let own = digest.comparable(Program { version, build: 0 });
         let Self { index, replies, state, is_of_tables } = *self;

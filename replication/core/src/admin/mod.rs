@@ -2,8 +2,9 @@
 //! transfer and snapshots. This module contains the data and its encoding. [`crate::node`] and the
 //! driver carry the commands out.
 //!
-//! A command is the body of a request with the extension *admin* (protocol.md §3.3), sent to a
-//! node's `requests` address. It does not go through the log, but the changes that it causes do.
+//! A command is the body of a request with the extension *admin*
+//! (docs/internals/protocol/sessions.md), sent to a node's `requests` address. It does not go
+//! through the log, but the changes that it causes do.
 //!
 //! | command | body | reply |
 //! |---|---|---|
@@ -17,13 +18,14 @@
 //!
 //! Any node answers the first six commands. A change of the membership or of the settings is for
 //! the leader, and the refusal of another node names the leader. A command about one node, such as
-//! `snapshot` or `recover`, acts on the node that receives it. A node that waits
-//! for its identity answers only `status` and `init`.
+//! `snapshot` or `recover`, acts on the node that receives it. A node that waits for its identity
+//! answers only `status` and `init`.
 //!
 //! Datagrams can be lost, duplicated or late, so a command describes the desired state and not an
-//! action. If that state exists already, the command is accepted and does nothing. Otherwise it only
-//! takes effect if its [`Precondition`] holds. *Accepted* means that a change has begun, in a
-//! membership with the epoch of the reply or a later one. [`MembersReport`] shows when it is complete.
+//! action. If that state exists already, the command is accepted and does nothing. Otherwise it
+//! only takes effect if its [`Precondition`] holds. *Accepted* means that a change has begun, in a
+//! membership with the epoch of the reply or a later one. [`MembersReport`] shows when it is
+//! complete.
 
 mod applicant;
 mod command;

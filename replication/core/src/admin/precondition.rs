@@ -2,11 +2,12 @@
 
 use crate::id::{ClusterId, LogIndex, Term};
 
-/// The state that a command expects to find on its node (protocol.md §7.10).
+/// The state that a command expects to find on its node
+/// (docs/internals/protocol/membership.md#clients-and-a-group-that-changes).
 ///
 /// A node reports its current state in its [`MembersReport`](super::MembersReport), and the sender
-/// copies that into the command. A datagram that arrives late therefore cannot change a cluster that
-/// has moved on. The default value matches no node that belongs to a cluster.
+/// copies that into the command. A datagram that arrives late therefore cannot change a cluster
+/// that has moved on. The default value matches no node that belongs to a cluster.
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Precondition {
     #[prost(fixed64, tag = "1")]

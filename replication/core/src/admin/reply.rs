@@ -64,8 +64,8 @@ pub enum RefusalReason {
     Waiting = 10,
     /// The node has not enough disk space to carry out the command.
     NoRoom = 11,
-    /// The command's [`Precondition`](super::Precondition) does not hold. Read the node's state again
-    /// before repeating the command.
+    /// The command's [`Precondition`](super::Precondition) does not hold. Read the node's state
+    /// again before repeating the command.
     Outdated = 12,
 }
 
@@ -105,8 +105,8 @@ impl AdminReply {
         message.encode_to_vec().into()
     }
 
-    /// Returns the refusal, if `bytes` say that the sender's key does not permit the command. A node
-    /// sends that in place of any report, so check this before you decode one.
+    /// Returns the refusal, if `bytes` say that the sender's key does not permit the command. A
+    /// node sends that in place of any report, so check this before you decode one.
     pub fn forbidden(bytes: &[u8]) -> Option<Refusal> {
         Self::refusal(bytes, RefusalReason::Forbidden)
     }

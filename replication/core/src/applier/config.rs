@@ -43,8 +43,8 @@ pub struct ApplierConfig {
     pub feedback_epoch: u64,
     /// Initial value of the retransmission round counter, or `None` to derive it from the time. The
     /// leader numbers each round in which it resends messages that the service has pushed to a
-    /// client (protocol.md §5.10). Simulations choose a value just before the round numbers in
-    /// packets wrap around.
+    /// client (docs/internals/protocol/services.md#events). Simulations choose a value just before
+    /// the round numbers in packets wrap around.
     pub rounds_after: Option<u64>,
     /// Number of threads that run [jobs](super::Job). With 0, the applier executes everything
     /// itself.

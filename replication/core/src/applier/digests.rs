@@ -1,4 +1,5 @@
-//! Compares the hashes that replicas have computed at equal log indices (protocol.md §7.13).
+//! Compares the hashes that replicas have computed at equal log indices
+//! (docs/internals/protocol/divergence.md#replicas-that-differ).
 //!
 //! The inputs are the hashes of this node and those that other members report, in any order and
 //! with any losses. The output is a [`Verdict`] on the newest index for which there is one. Memory
@@ -25,7 +26,8 @@ pub struct StateDigest {
     pub version: u32,
     /// Hash of the sessions, timers and settings, and of all output to clients since the first log
     /// entry: replies to writes, and pushed messages. It also covers the initial state of a typed
-    /// service. Every executable that supports the service version `version` computes the same hash.
+    /// service. Every executable that supports the service version `version` computes the same
+    /// hash.
     pub replies: u64,
     /// The service's [`state_hash`](crate::StateMachine::state_hash).
     pub state: Option<u64>,

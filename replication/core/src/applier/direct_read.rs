@@ -1,4 +1,4 @@
-//! Direct reads as the applier sees them (protocol.md §5.8).
+//! Direct reads as the applier sees them (docs/internals/protocol/normal-case.md#direct-reads).
 
 use bytes::Bytes;
 use r2p2::Instant;
@@ -19,15 +19,17 @@ pub struct DirectRead {
     pub mark: Mark,
     /// Counts the direct reads that the node has given its applier, from 1.
     pub number: u64,
-    /// The log time at which the leader chose the read index. The state may be older than that, so the
-    /// read is [postponed](ExecutedReads::postponed) if it depends on the time.
+    /// The log time at which the leader chose the read index. The state may be older than that, so
+    /// the read is [postponed](ExecutedReads::postponed) if it depends on the time.
     ///
-    /// `None` if the entry at the read index is newer than the read, which makes the state's time current.
+    /// `None` if the entry at the read index is newer than the read, which makes the state's time
+    /// current.
     pub leader_time: Option<Instant>,
 }
 
 impl DirectRead {
-    /// Whether the read must wait for a new entry, because a timer or a session expiry was `due` before it.
+    /// Whether the read must wait for a new entry, because a timer or a session expiry was `due`
+    /// before it.
     pub(super) fn misses_deadline(&self, due: Instant) -> bool {
         self.leader_time.is_some_and(|time| due <= time) && !mutated!(ReadOvertakesTimer)
     }
@@ -45,12 +47,14 @@ impl DirectRead {
 pub struct ExecutedReads {
     /// The [number](DirectRead::number) of the last read that is no longer queued.
     pub last: u64,
-    /// Reads that got no reply, because they depend on the time and must run again after a new entry.
+    /// Reads that got no reply, because they depend on the time and must run again after a new
+    /// entry.
     pub postponed: Vec<DirectRead>,
 }
 
 impl ExecutedReads {
-    /// Whether the node needs this report immediately. Otherwise it can wait for the node's next input.
+    /// Whether the node needs this report immediately. Otherwise it can wait for the node's next
+    /// input.
     pub fn is_urgent(&self) -> bool {
         !self.postponed.is_empty()
     }

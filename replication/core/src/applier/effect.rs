@@ -73,7 +73,8 @@ r2p2::counters! {
     reads_assigned_elsewhere,
     /// Local reads executed, including those for the service's metrics.
     local_reads_executed,
-    /// Times that the service's metrics were invalid, or the service panicked while it collected them.
+    /// Times that the service's metrics were invalid, or the service panicked while it collected
+    /// them.
     service_metrics_failed,
     /// Requests handed to worker threads.
     requests_on_workers,

@@ -70,7 +70,7 @@ pub struct Halt {
 
 impl Halt {
     /// Returns the parts of the log entry that a replica must skip to get past this panic of the
-    /// service (protocol.md §7.9).
+    /// service (docs/internals/protocol/divergence.md#panics).
     ///
     /// Normally that is the operation that panicked. For the entry's first operation it includes
     /// the timers and callbacks, which run together with that operation.

@@ -1,4 +1,5 @@
-//! The fingerprint with which replicas compare their initial states (protocol.md §7.13).
+//! The fingerprint with which replicas compare their initial states
+//! (docs/internals/protocol/divergence.md#replicas-that-differ).
 
 use std::io::{self, Write};
 
@@ -7,8 +8,8 @@ use crate::panics::catch;
 use crate::service::Machine;
 use crate::service::table::scope;
 
-/// Returns the fingerprint of a typed service's state, in the layout of the version that it follows.
-/// Returns `None` if serializing the state fails or panics.
+/// Returns the fingerprint of a typed service's state, in the layout of the version that it
+/// follows. Returns `None` if serializing the state fails or panics.
 ///
 /// The rows of tables are left out, because the tables have a hash of their own. Stored hashes and
 /// those of other releases include this value, so it must never change for a given state.

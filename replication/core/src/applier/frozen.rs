@@ -8,8 +8,8 @@
 //!    is [`SessionTable::snapshot`]. Kind 3 has the agreed time of day, the timers and the
 //!    unacknowledged messages. Kind 4 has the hash of all replies to writes u64, and the service
 //!    version of the program u32 with its complement. Kind 5 exists only after a bundle or a
-//!    callback, and has the u64 values of `Numbering::to_numbers`. Kind 0 ends the sections, without
-//!    a length.
+//!    callback, and has the u64 values of `Numbering::to_numbers`. Kind 0 ends the sections,
+//!    without a length.
 //! 3. Service: blocks of length u32 and as many bytes. The last block is empty.
 //!
 //! If the service has tables, the format version 8 and their pairs ([`crate::table`]) precede all
@@ -104,8 +104,8 @@ impl Frozen {
         self.origin
     }
 
-    /// Whether this state belongs in a checkpoint of `store` instead of a snapshot file. It does from
-    /// the first write to a table on.
+    /// Whether this state belongs in a checkpoint of `store` instead of a snapshot file. It does
+    /// from the first write to a table on.
     pub fn belongs_in(&self, store: &Store) -> bool {
         let (growth, _) = self.origin;
         growth > 0 || store.checkpoint().is_some()

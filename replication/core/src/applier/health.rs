@@ -1,5 +1,5 @@
 //! Whether the service's state can be used, and which entry an operator skips: [`Health`]
-//! (protocol.md §7.9).
+//! (docs/internals/protocol/divergence.md#panics).
 
 use super::Halt;
 use crate::id::LogIndex;

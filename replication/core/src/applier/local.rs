@@ -1,4 +1,5 @@
-//! Local reads, which the process that hosts a node makes without the network (protocol.md §5.13).
+//! Local reads, which the process that hosts a node makes without the network
+//! (docs/internals/protocol/services.md#local-reads).
 
 use bytes::Bytes;
 

@@ -1,5 +1,6 @@
 //! Execution of the log: [`Applier`] passes committed entries to the session table and to the
-//! service, and answers clients (protocol.md §5.7, §7.8, §7.9).
+//! service, and answers clients (docs/internals/protocol/normal-case.md#apply-and-reply,
+//! docs/internals/protocol/loss.md#retransmission, docs/internals/protocol/divergence.md#panics).
 //!
 //! This file has the control flow. The state is in five parts:
 //!
@@ -202,7 +203,8 @@ impl Applier {
     /// # Errors
     /// The service panicked while it applied an entry. The entry does not count as applied, and no
     /// reply of the service was sent for that operation. The service's state is unspecified, so the
-    /// applier ignores all work until a [`Work::Reset`] or a snapshot (protocol.md §7.9).
+    /// applier ignores all work until a [`Work::Reset`] or a snapshot
+    /// (docs/internals/protocol/divergence.md#panics).
     ///
     /// # Panics
     /// - If an entry is not the next one of the log, or comes without its body.
@@ -506,9 +508,9 @@ impl Applier {
         ApplyPanic::new(operation, panic)
     }
 
-    /// Executes a log entry that is not a request for the service, after the callbacks that are due.
-    /// Such an entry may open a session, advance the replicated clock, or change the membership or
-    /// the settings.
+    /// Executes a log entry that is not a request for the service, after the callbacks that are
+    /// due. Such an entry may open a session, advance the replicated clock, or change the
+    /// membership or the settings.
     #[inline(never)]
     fn execute_other(
         &mut self,
@@ -769,8 +771,8 @@ impl Applier {
         self.count(Effect::Queried)
     }
 
-    /// Returns a read to the node, which gets a new entry for it. Answering it with the leader's clock
-    /// instead could show a value as expired that comes back after a failover.
+    /// Returns a read to the node, which gets a new entry for it. Answering it with the leader's
+    /// clock instead could show a value as expired that comes back after a failover.
     #[cold]
     fn postpone(&mut self, read: DirectRead) -> Effect {
         self.executed_reads.get_or_insert_default().postponed.push(read);
@@ -1093,8 +1095,8 @@ impl Applier {
         self.executed_reads.as_ref()
     }
 
-    /// Takes the progress with direct reads since the last call. After [`flush`](Self::flush), the driver
-    /// passes it to [`Node::handle_executed_reads`](crate::Node::handle_executed_reads).
+    /// Takes the progress with direct reads since the last call. After [`flush`](Self::flush), the
+    /// driver passes it to [`Node::handle_executed_reads`](crate::Node::handle_executed_reads).
     pub fn take_executed_reads(&mut self) -> Option<ExecutedReads> {
         self.executed_reads.take()
     }
@@ -1106,7 +1108,8 @@ impl Applier {
     }
 
     /// Takes the results of the local reads that have ended. The driver hands each to its caller,
-    /// and reports it to [`Node::handle_local_read_finished`](crate::Node::handle_local_read_finished).
+    /// and reports it to
+    /// [`Node::handle_local_read_finished`](crate::Node::handle_local_read_finished).
     pub fn take_local_replies(&mut self) -> impl Iterator<Item = LocalReply> {
         self.local_replies.drain(..)
     }

@@ -1,4 +1,5 @@
-//! The operation numbers and fencing tokens that a service sees: [`Numbering`] (protocol.md §3.8).
+//! The operation numbers and fencing tokens that a service sees: [`Numbering`]
+//! (docs/internals/protocol/bundles.md).
 
 use crate::id::LogIndex;
 use crate::message::NUMBER_MAX;
@@ -67,8 +68,8 @@ impl Numbering {
     /// cluster was initialised, restored or recovered.
     ///
     /// The leader derives the first fencing token of `next` from log indices. But bundles and
-    /// callbacks use further tokens, so those already issued may be higher. In that case, new tokens
-    /// continue from the higher value.
+    /// callbacks use further tokens, so those already issued may be higher. In that case, new
+    /// tokens continue from the higher value.
     pub(super) fn follow(&mut self, applied: LogIndex, former: Timeline, next: Timeline) {
         self.timeline = if next.beginning() == former.beginning() {
             next.with_beginning(self.timeline.beginning())
@@ -91,14 +92,15 @@ impl Numbering {
         self.timeline.token(self.last).saturating_sub(of_settings.token(applied)) + self.token_offset
     }
 
-    /// Returns this numbering's part of the state hash, which is 0 while tokens follow the log index.
+    /// Returns this numbering's part of the state hash, which is 0 while tokens follow the log
+    /// index.
     pub(super) const fn hash(&self, applied: LogIndex, of_settings: Timeline) -> u64 {
         self.timeline.token(self.last).wrapping_sub(of_settings.token(applied)).wrapping_add(self.token_offset)
     }
 
-    /// Returns the values that a snapshot stores: the number of the last operation, and the number and
-    /// the token of the timeline's first one. If callbacks have taken tokens, the offsets of the whole
-    /// service and of its `partitions` follow.
+    /// Returns the values that a snapshot stores: the number of the last operation, and the number
+    /// and the token of the timeline's first one. If callbacks have taken tokens, the offsets of
+    /// the whole service and of its `partitions` follow.
     pub(super) fn to_numbers(self, partitions: &PartitionTokens) -> Vec<u64> {
         let (first, token) = self.timeline.beginning();
         let mut numbers = vec![self.last, first, token];

@@ -1,5 +1,5 @@
 //! Requests that a service begins early, before the preceding entries are applied: [`Pipeline`]
-//! (protocol.md §5.7).
+//! (docs/internals/protocol/normal-case.md#apply-and-reply).
 
 use r2p2::wire::Session;
 

@@ -1,8 +1,8 @@
-//! The reasons with which the applier refuses a request without calling the service (protocol.md
-//! §3.3).
+//! The reasons with which the applier refuses a request without calling the service
+//! (docs/internals/protocol/sessions.md).
 //!
-//! A refusal is cached and hashed like a reply. So these texts depend only on replicated state,
-//! and changing one makes replicas with different programs diverge.
+//! A refusal is cached and hashed like a reply. So these texts depend only on replicated state, and
+//! changing one makes replicas with different programs diverge.
 
 use crate::reasons::{ONLY_READS, OVER_QUOTA};
 use crate::service::Descriptor;

@@ -273,8 +273,8 @@ impl Replicated {
         }
     }
 
-    /// Returns the token offsets for a write on `partitions` that a worker executes ahead of its turn.
-    /// All earlier calls on these partitions have ended, so their offsets are final.
+    /// Returns the token offsets for a write on `partitions` that a worker executes ahead of its
+    /// turn. All earlier calls on these partitions have ended, so their offsets are final.
     pub(super) fn tokens_for_job(&mut self, partitions: PartitionSet) -> &PartitionTokens {
         self.effects.tokens.for_write(partitions);
         &self.effects.tokens
@@ -306,9 +306,10 @@ impl Replicated {
         self.is_in_bundle = !part.is_last;
     }
 
-    /// Runs the service's callbacks that are due before a log entry is executed (protocol.md §5.9,
-    /// §5.11). It first tells the service which client sessions have ended, and then fires the due
-    /// timers.
+    /// Runs the service's callbacks that are due before a log entry is executed
+    /// (docs/internals/protocol/services.md#timers,
+    /// docs/internals/protocol/services.md#session-updates). It first tells the service which
+    /// client sessions have ended, and then fires the due timers.
     #[inline]
     pub(super) fn call_back(&mut self, turn: Turn, counters: &mut ApplierCounters) -> Result<(), Panic> {
         if self.sessions.has_ended() {
@@ -589,7 +590,7 @@ impl Replicated {
     /// Assigns sequence numbers to the messages that the service produced for clients while
     /// executing the entry at `index`. Keeps the messages until the clients acknowledge them.
     /// `deliver` sends them, and is `Some` only on the node that was chosen to reply to the entry
-    /// (protocol.md §5.10).
+    /// (docs/internals/protocol/services.md#events).
     #[inline(never)]
     pub(super) fn post(
         &mut self,

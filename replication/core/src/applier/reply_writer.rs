@@ -109,8 +109,9 @@ impl<'a> Response<'a> {
     /// Creates the response to a duplicate of an executed write, from the result that its session
     /// has cached.
     ///
-    /// An evicted reply has lost its index, so the response names `latest`, an entry that is not older
-    /// than the write. The client's position must cover every write that it knows to be executed.
+    /// An evicted reply has lost its index, so the response names `latest`, an entry that is not
+    /// older than the write. The client's position must cover every write that it knows to be
+    /// executed.
     pub(super) fn of_duplicate(remembered: &'a Remembered, latest: LogIndex, counters: &mut ApplierCounters) -> Self {
         match remembered {
             Remembered::Reply(CachedReply { index, status, body }) => {
@@ -191,7 +192,8 @@ impl ReplyWriter {
     }
 
     /// Records that the reply for the log entry `index` must go to `address`, because a NAT has
-    /// translated the client's address (protocol.md §7.16). Each call replaces the previous record.
+    /// translated the client's address (docs/internals/protocol/networks.md#clients-behind-nat).
+    /// Each call replaces the previous record.
     pub(super) fn translate(&mut self, index: LogIndex, address: Address) {
         self.translated = (index, address);
     }
@@ -307,7 +309,8 @@ impl ReplyWriter {
     }
 
     /// Records that the group has finished a request: it was answered, or needs no reply. The next
-    /// feedback reports this to the gateway, which can then admit another request (protocol.md §9).
+    /// feedback reports this to the gateway, which can then admit another request
+    /// (docs/internals/protocol/flow-control.md).
     #[inline]
     pub(super) fn finished(&mut self, request: &RequestHead) {
         if !self.forwarders.is_empty() {
@@ -350,7 +353,8 @@ impl ReplyWriter {
 ///
 /// A client without a session gets the format of R2P2's C implementation, which cannot express a
 /// status. So it receives successful replies only. A DROP packet cannot replace an error reply: it
-/// would tell the client that its request was certainly not executed (protocol.md §9).
+/// would tell the client that its request was certainly not executed
+/// (docs/internals/protocol/flow-control.md).
 fn respond(
     responses: &mut Responder,
     Origin { cluster, epoch, timing }: Origin,

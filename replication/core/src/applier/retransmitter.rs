@@ -1,5 +1,5 @@
 //! The leader's retransmissions of the messages that one client lacks: [`Retransmitter`]
-//! (protocol.md §5.10).
+//! (docs/internals/protocol/services.md#events).
 //!
 //! The leader retransmits a message only because a SACK names it, so a silent client gets none. The
 //! retransmissions for one SACK are a *round*, and their packets carry the round's label. A SACK
@@ -312,8 +312,8 @@ mod tests {
 
     const COST: usize = 4 << 10;
 
-    /// Hands in a SACK that lacks `gap` and has room for `room` messages. Returns the label and
-    /// the packets of the round, or the label of the SACK and no messages.
+    /// Hands in a SACK that lacks `gap` and has room for `room` messages. Returns the label and the
+    /// packets of the round, or the label of the SACK and no messages.
     fn follow(
         retransmitter: &mut Retransmitter,
         millis: u32,

@@ -1,5 +1,5 @@
 //! Messages of the service to clients: [`Unacknowledged`] keeps them until the clients acknowledge
-//! them (protocol.md §5.10).
+//! them (docs/internals/protocol/services.md#events).
 //!
 //! The messages and their numbers are replicated state. Their retransmission is not: only the
 //! leader retransmits messages, when a SACK names them, and probes the clients that acknowledge
@@ -27,8 +27,8 @@ use crate::session::fields::{FieldReader, write_body, write_u64s};
 /// retransmitted. A cluster with very large replies keeps [more](message_bytes_max).
 pub const MESSAGE_BYTES_MAX: usize = 24 << 20;
 
-/// Returns the limit on unacknowledged messages in a cluster whose replies, and so messages, have up
-/// to `reply_max` bytes: [`MESSAGE_BYTES_MAX`], or four such messages if that is more.
+/// Returns the limit on unacknowledged messages in a cluster whose replies, and so messages, have
+/// up to `reply_max` bytes: [`MESSAGE_BYTES_MAX`], or four such messages if that is more.
 pub fn message_bytes_max(reply_max: usize) -> usize {
     MESSAGE_BYTES_MAX.max(reply_max.saturating_mul(4))
 }

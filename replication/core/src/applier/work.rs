@@ -113,7 +113,7 @@ impl Committed {
 
     /// Returns the time slice for executing log entries, which depends on the kind of this entry.
     /// When the slice is used up, the caller must send the buffered replies and handle network I/O
-    /// (protocol.md §3.8).
+    /// (docs/internals/protocol/bundles.md).
     #[inline]
     pub fn slice(&self) -> Duration {
         if self.entry.read_only || self.entry.request.bundling == Bundling::Alone { SLICE } else { SLICE_OF_BUNDLES }
@@ -182,7 +182,7 @@ pub enum Work {
     Apply(Committed),
     /// Do not execute these parts of the entry at this index, which comes next. The client of a
     /// skipped operation gets an error reply. This is how an operator gets a cluster past an entry
-    /// on which the service panics (protocol.md §7.9).
+    /// on which the service panics (docs/internals/protocol/divergence.md#panics).
     Skip(LogIndex, Skip),
     /// Return to the state before the first entry, after the service has panicked. A snapshot or
     /// the whole log follows.
@@ -193,7 +193,7 @@ pub enum Work {
         request: RequestHead,
     },
     /// Send further packets of a multi-packet reply. This node has already sent the first packets,
-    /// and the client now asks for more (protocol.md §3.2).
+    /// and the client now asks for more (docs/internals/protocol/wire.md#multi-packet-messages).
     Pull {
         /// Header of the request in which the client asks for further packets of a long reply.
         request: RequestHead,
@@ -203,8 +203,8 @@ pub enum Work {
         /// The packets of the reply that the client asks for.
         pull: Pull,
     },
-    /// Save the state at this point: call [`Applier::freeze`](super::Applier::freeze), and write the
-    /// result while the applier continues. Use [`Frozen::save`](super::Frozen::save) if it
+    /// Save the state at this point: call [`Applier::freeze`](super::Applier::freeze), and write
+    /// the result while the applier continues. Use [`Frozen::save`](super::Frozen::save) if it
     /// [belongs in](super::Frozen::belongs_in) the tables, and [`crate::snapshot::keep`] otherwise.
     Snapshot(SnapshotWanted),
     /// Replace the replicated state. Either load a snapshot from the snapshot store with
@@ -219,7 +219,8 @@ pub enum Work {
     /// Use this quota. Only for mode `unreplicated`, which has no log to carry settings.
     Quota(Quota),
     /// Send the reply for the entry with this index to this address, because a NAT has changed the
-    /// client address that the entry contains (protocol.md §7.16).
+    /// client address that the entry contains
+    /// (docs/internals/protocol/networks.md#clients-behind-nat).
     ReplyAt(LogIndex, Address),
     /// From now on, report finished requests to the gateways and routers at these addresses, in
     /// FEEDBACK packets.

@@ -14,10 +14,10 @@ use crate::service::InvalidKey;
 
 /// The reason why a call has no reply, and whether the service has executed its request.
 ///
-/// The client has already retransmitted the request and followed leader changes, so an error is final.
-/// [`is_transient`](Self::is_transient) says whether a retry can help, [`executed`](Self::executed)
-/// whether it is safe, and [`kind`](Self::kind) names the cause. The `Display` text also has what the
-/// client has observed.
+/// The client has already retransmitted the request and followed leader changes, so an error is
+/// final. [`is_transient`](Self::is_transient) says whether a retry can help,
+/// [`executed`](Self::executed) whether it is safe, and [`kind`](Self::kind) names the cause. The
+/// `Display` text also has what the client has observed.
 ///
 /// An error that your service returns in its `Reply` type is a successful call, not a `CallError`.
 ///
@@ -63,15 +63,15 @@ impl CallError {
 
     /// Returns whether the service has executed the request.
     ///
-    /// This describes one call. If the call was a retry with an idempotency key, an earlier call may
-    /// have been executed even if the result is [`Executed::No`]. A read changes nothing, so it is
-    /// always safe to retry.
+    /// This describes one call. If the call was a retry with an idempotency key, an earlier call
+    /// may have been executed even if the result is [`Executed::No`]. A read changes nothing, so it
+    /// is always safe to retry.
     pub fn executed(&self) -> Executed {
         self.0.executed
     }
 
-    /// Returns whether the cause may pass by itself, as a timeout or an overload does, so that a retry
-    /// may succeed. Other errors recur until the request, the key or the cluster is changed.
+    /// Returns whether the cause may pass by itself, as a timeout or an overload does, so that a
+    /// retry may succeed. Other errors recur until the request, the key or the cluster is changed.
     ///
     /// Whether a retry is *safe* is a separate question; see [`executed`](Self::executed).
     pub fn is_transient(&self) -> bool {
@@ -83,8 +83,8 @@ impl CallError {
         )
     }
 
-    /// Returns what happened, without saying whether the request was executed. If a `StateMachine` has
-    /// called `Reply::fail` or `Reply::refuse`, this is its text.
+    /// Returns what happened, without saying whether the request was executed. If a `StateMachine`
+    /// has called `Reply::fail` or `Reply::refuse`, this is its text.
     pub fn reason(&self) -> &str {
         &self.0.reason
     }
@@ -149,7 +149,8 @@ impl CallError {
         Self::new(kind, executed, reason.to_owned())
     }
 
-    /// Adds the cause of a silence. If the cluster refuses the client's key, that is the whole reason.
+    /// Adds the cause of a silence. If the cluster refuses the client's key, that is the whole
+    /// reason.
     fn diagnosed(mut self, diagnosis: LastError) -> Self {
         if let LastError::Key(refusal) = diagnosis {
             return Self::new(CallErrorKind::Unauthenticated, self.executed(), refusal.to_string());

@@ -157,7 +157,7 @@ impl Directory {
 }
 
 /// Returns the address at which a member receives this client's unicast copy of a request for all
-/// nodes (protocol.md §7.16).
+/// nodes (docs/internals/protocol/networks.md#clients-behind-nat).
 ///
 /// It is `group_requests` only on loopback, which is certainly free of NAT, and otherwise
 /// `requests`. A node replies from `requests`, so a symmetric NAT would drop each reply to a

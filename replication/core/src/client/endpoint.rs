@@ -2,9 +2,9 @@
 //!
 //! [`r2p2::client::Client`] can talk to servers, but does not know which ones there are. This
 //! module adds a [`Directory`] of the nodes and a [`Search`] for newer members. Replies contain the
-//! epoch of the membership (protocol.md §3.3). When a client receives a newer epoch than that of
-//! its directory, it asks for the members, first of all the node that answered. A client that
-//! receives no reply for a while asks all nodes that it has ever known.
+//! epoch of the membership (docs/internals/protocol/sessions.md). When a client receives a newer
+//! epoch than that of its directory, it asks for the members, first of all the node that answered.
+//! A client that receives no reply for a while asks all nodes that it has ever known.
 //!
 //! So every node can be replaced, one after the other or while no client is active, as long as one
 //! node that the client knows is still there.

@@ -1,7 +1,7 @@
 //! The moment at which a running client begins to use a new key.
 //!
-//! A session belongs to one key (protocol.md §3.5). So the client first lets its operations in
-//! flight complete under the old key, unless the new key owns the same session.
+//! A session belongs to one key (docs/internals/protocol/keys.md). So the client first lets its
+//! operations in flight complete under the old key, unless the new key owns the same session.
 
 use std::time::Duration;
 

@@ -1,10 +1,10 @@
 //! A client's search for the members of its group: when it queries the membership, and at which
 //! node.
 //!
-//! The replies also name the cluster (protocol.md §3.4). A client adopts the first cluster that has
-//! a leader, before it sends any operation to all nodes. It changes to another cluster only if its
-//! own no longer answers its requests. It waits longer for that if its own still answers membership
-//! queries.
+//! The replies also name the cluster (docs/internals/protocol/clusters.md#cluster-id). A client
+//! adopts the first cluster that has a leader, before it sends any operation to all nodes. It
+//! changes to another cluster only if its own no longer answers its requests. It waits longer for
+//! that if its own still answers membership queries.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -87,8 +87,8 @@ pub(super) struct Search {
     turn: usize,
     /// When a node of the client's own cluster last answered a membership query.
     own_heard: Instant,
-    /// When the first silence since the latest reply began. The silence of a single request ends when
-    /// it times out, which may be sooner than [`SILENCES_WITHOUT_LEADER`].
+    /// When the first silence since the latest reply began. The silence of a single request ends
+    /// when it times out, which may be sooner than [`SILENCES_WITHOUT_LEADER`].
     unserved_since: Option<Instant>,
     counters: SearchCounters,
 }

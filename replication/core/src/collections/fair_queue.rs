@@ -1,7 +1,8 @@
 //! A queue that serves client keys (the credentials of clients) round-robin, so that a greedy
-//! client only delays itself (protocol.md §3.5). Among the items of one key, those that fit in one
-//! packet overtake longer ones (§9). A bundle (a request with several operations) counts once for
-//! each operation (§3.8).
+//! client only delays itself (docs/internals/protocol/keys.md). Among the items of one key, those
+//! that fit in one packet overtake longer ones (docs/internals/protocol/flow-control.md). A bundle
+//! (a request with several operations) counts once for each operation
+//! (docs/internals/protocol/bundles.md).
 
 use std::collections::{BTreeMap, VecDeque};
 

@@ -1,5 +1,5 @@
-//! Raft: [`Consensus`] drives the `raft` crate such that no message can make it panic (protocol.md
-//! §11).
+//! Raft: [`Consensus`] drives the `raft` crate such that no message can make it panic
+//! (docs/internals/protocol/raft-crate.md).
 //!
 //! It uses `raft::Raft` directly instead of `RawNode`. The `Ready` of `RawNode` copies every entry
 //! twice, and its only other benefit is a check of the order of calls. This module fixes that order
@@ -70,7 +70,8 @@ pub struct Consensus {
     drawn: (Term, StateRole, usize),
     /// Number of successive terms in which no leader became known.
     leaderless: u32,
-    /// A term, and the highest index known to match the log of that term's leader (protocol.md §1).
+    /// A term, and the highest index known to match the log of that term's leader
+    /// (docs/reference/glossary.md).
     verified: (Term, LogIndex),
     /// The entries that were last passed to the `raft` crate, with the index of the first one.
     /// Their contents are kept here, because that crate gets only their terms and indices.
@@ -268,7 +269,8 @@ impl Consensus {
     /// were executed.
     pub(crate) fn forget_journal_up_to(&mut self, index: LogIndex) {
         self.log_mut().forget_journal_up_to(index);
-        // Before an election the crate reads all entries behind its applied index, and panics if one is gone.
+        // Before an election the crate reads all entries behind its applied index, and panics if
+        // one is gone.
         let forgotten = self.log().oldest() - 1;
         self.raft.raft_log.applied = self.raft.raft_log.applied.max(forgotten);
     }
@@ -441,7 +443,7 @@ impl Consensus {
 /// Methods that read and advance the commit index.
 impl Consensus {
     /// Highest index verified to match the log of the current term's leader: verified(term), see
-    /// protocol.md §1.
+    /// docs/reference/glossary.md.
     pub fn verified(&self) -> LogIndex {
         guard!("verified-outlives-term", self.verified.0 != self.term() && self.verified.1 > 0);
         if self.verified.0 == self.term() || mutated!(VerifiedOutlivesTerm) { self.verified.1 } else { 0 }
@@ -464,8 +466,9 @@ impl Consensus {
     /// Raises the commit index to `commit`, which was announced in this term by a message without
     /// entries. That is a commit notice, a heartbeat, or the aggregator's AggCommit.
     ///
-    /// It commits at most the part of the log that is verified to match the leader's (protocol.md
-    /// §6.6). Returns whether the commit index rose.
+    /// It commits at most the part of the log that is verified to match the leader's
+    /// (docs/internals/protocol/invariants.md#notices-commit-only-verified-entries). Returns
+    /// whether the commit index rose.
     pub fn commit_by_notice(&mut self, commit: LogIndex) -> bool {
         guard!("commit-beyond-verified", commit > self.verified().max(self.commit()) && commit <= self.log().last());
         self.commit_to(commit.min(self.verified()), None)
@@ -475,7 +478,8 @@ impl Consensus {
     /// exactly three voters.
     ///
     /// Two of three voters then hold the entries, so an entry of *this term* among them is
-    /// committed (§5.6). Returns whether the commit index rose.
+    /// committed (docs/internals/protocol/normal-case.md#commit). Returns whether the commit index
+    /// rose.
     pub fn commit_with_leader(&mut self, leader_persisted: LogIndex) -> bool {
         verify!(
             !self.is_leader() && self.is_voter() && self.membership.has_three_voters(),

@@ -38,7 +38,8 @@ impl LogClock {
         self.agreed().at(self.log_time())
     }
 
-    /// Like [`now`](Self::now), but `None` before the cluster's first request, which sets its clock.
+    /// Like [`now`](Self::now), but `None` before the cluster's first request, which sets its
+    /// clock.
     pub fn time_of_day(&self) -> Option<UnixTime> {
         Some(self.now()).filter(|_| self.agreed().is_set())
     }

@@ -1,5 +1,5 @@
-//! Log entries: [`Entry`], a record of 80 bytes without the request's body (protocol.md §1
-//! "entry").
+//! Log entries: [`Entry`], a record of 80 bytes without the request's body
+//! (docs/reference/glossary.md "entry").
 
 use bytes::Bytes;
 use r2p2::wire::{BUNDLE_MAX, ClientKey, Extensions, Items, Mark, Session};
@@ -43,19 +43,21 @@ pub struct Entry {
     /// Purpose of the entry.
     pub kind: EntryKind,
     /// Whether the request is a read. The leader decides this with
-    /// [`crate::StateMachine::classify`] (protocol.md §6.3). A bundle (a request with several
-    /// operations) is a read if all its operations are reads.
+    /// [`crate::StateMachine::classify`]
+    /// (docs/internals/protocol/invariants.md#the-service-classifies-requests). A bundle (a request
+    /// with several operations) is a read if all its operations are reads.
     pub read_only: bool,
     /// Congestion signal: the persistent queueing delay that the request met at the leader. The
     /// node that answers the request passes it on to the client. It never influences replicated
-    /// state (protocol.md §9).
+    /// state (docs/internals/protocol/flow-control.md).
     pub mark: Mark,
-    /// The one node that answers the client. It never changes (protocol.md §6.4).
+    /// The one node that answers the client. It never changes
+    /// (docs/internals/protocol/invariants.md#the-replier-never-changes).
     pub replier: NodeId,
     /// The request without its body.
     pub request: RequestHead,
-    /// Log time: the leader's monotonic time, which never decreases along the log (protocol.md
-    /// §3.3).
+    /// Log time: the leader's monotonic time, which never decreases along the log
+    /// (docs/internals/protocol/sessions.md).
     pub time: Instant,
 }
 
@@ -86,11 +88,13 @@ pub struct RequestHead {
     /// Whether the client's key has operator rights. A service may base decisions on this.
     pub operates: bool,
     /// Whether the leader has decided that every replica refuses this operation, because of the
-    /// quota or because the service panicked while classifying it (protocol.md §7.9). The flag is set
-    /// only in log entries. A request that contains several operations does not use this flag, but
-    /// has a separate bit for each operation.
+    /// quota or because the service panicked while classifying it
+    /// (docs/internals/protocol/divergence.md#panics). The flag is set only in log entries. A
+    /// request that contains several operations does not use this flag, but has a separate bit for
+    /// each operation.
     pub is_refused: bool,
-    /// Whether the quota is the reason for the refused operations of this entry (protocol.md §7.20).
+    /// Whether the quota is the reason for the refused operations of this entry
+    /// (docs/internals/protocol/upgrades.md#quota).
     pub is_over_quota: bool,
     /// Whether the request is a single operation, a bundle of several operations, or an operation
     /// taken from a bundle.
@@ -98,7 +102,7 @@ pub struct RequestHead {
 }
 
 /// The relation of a request to a bundle, which is one request that carries several operations of a
-/// session (protocol.md §3.8).
+/// session (docs/internals/protocol/bundles.md).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Bundling {
     /// The request is a single operation that did not arrive in a bundle.
@@ -181,7 +185,8 @@ impl RequestHead {
         }
     }
 
-    /// Returns the header extensions that identify this request in its reply (protocol.md §3.5).
+    /// Returns the header extensions that identify this request in its reply
+    /// (docs/internals/protocol/keys.md).
     #[inline]
     pub fn name(&self) -> Extensions {
         let entry_index = (self.nonce != 0).then_some(self.nonce);
@@ -309,13 +314,13 @@ impl Entry {
     }
 
     /// Whether a node must hold the request's body before it may acknowledge this entry
-    /// (protocol.md §6.2).
+    /// (docs/internals/protocol/invariants.md#no-acknowledgement-without-the-body).
     pub fn needs_body(&self) -> bool {
         self.is_request() && self.request.body_len > 0
     }
 
     /// Whether the request is a write by a client that may only read. Every replica refuses such a
-    /// request (protocol.md §3.5).
+    /// request (docs/internals/protocol/keys.md).
     #[inline]
     pub fn is_forbidden(&self) -> bool {
         self.request.only_reads && !self.read_only && self.kind == EntryKind::Request && !mutated!(ReadersWrite)

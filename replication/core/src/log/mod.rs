@@ -1,5 +1,5 @@
 //! The log: the newest entries with their bodies in memory, and the terms of the older ones that
-//! the journal still has (protocol.md §7.4).
+//! the journal still has (docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins).
 //!
 //! | entries | where | access |
 //! |---|---|---|
@@ -303,7 +303,7 @@ impl Log {
     /// when the entry is executed.
     ///
     /// Entries of an earlier cluster are not found. They may name a session that a recovery has
-    /// lost, and whose id another client has now (§3.7).
+    /// lost, and whose id another client has now (docs/internals/protocol/clusters.md#timelines).
     pub fn find(&self, identity: &Digest) -> Option<LogIndex> {
         let (index, _) = self.find_record(identity)?;
         let is_own = self.settings_at(index).cluster.agrees_with(self.settings().cluster);

@@ -1,4 +1,4 @@
-//! [`Quota`]: the cluster setting that limits the size of the tables (protocol.md §7.20).
+//! [`Quota`]: the cluster setting that limits the size of the tables (docs/internals/protocol/upgrades.md#quota).
 
 use crate::storage::DiskSpace;
 

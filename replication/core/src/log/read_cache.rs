@@ -1,5 +1,5 @@
 //! Cache of entries that were read back from the journal, because the log in memory no longer has
-//! them (protocol.md §7.4).
+//! them (docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins).
 //!
 //! A lookup that misses queues a read request (a *wish*), for which the node reads a *run* of
 //! consecutive entries. The caller tries again when the read has completed. Lookups need only a

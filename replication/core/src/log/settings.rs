@@ -1,5 +1,5 @@
 //! Settings of a cluster: everything beside the requests that determines replicated state
-//! (protocol.md §7.12).
+//! (docs/internals/protocol/upgrades.md#settings).
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -74,8 +74,8 @@ pub struct Settings {
     /// Index of the entry that last changed the version of the service or the format; 0 if neither
     /// has changed since the cluster began.
     pub version_since: LogIndex,
-    /// Whether an operator has put the next change of the service's version on hold (protocol.md
-    /// §7.11).
+    /// Whether an operator has put the next change of the service's version on hold
+    /// (docs/internals/protocol/upgrades.md#rolling-upgrade).
     pub is_upgrade_held: bool,
     /// Limits of the session table.
     pub sessions: SessionLimits,
@@ -87,19 +87,20 @@ pub struct Settings {
     /// and the operation's serial number in the log.
     pub seed: u64,
     /// The log entries that no node executes in full. Maps the index of each such entry to the
-    /// parts of it that are skipped (protocol.md §7.9).
+    /// parts of it that are skipped (docs/internals/protocol/divergence.md#panics).
     pub skipped: BTreeMap<LogIndex, Skip>,
-    /// Numbers of the revoked client keys, in ascending order (protocol.md §3.5).
+    /// Numbers of the revoked client keys, in ascending order (docs/internals/protocol/keys.md).
     pub revoked: Vec<u32>,
     /// The point at which this cluster began writing the log: when it was initialized, restored
-    /// from a backup, or recovered (protocol.md §3.7).
+    /// from a backup, or recovered (docs/internals/protocol/clusters.md#timelines).
     pub timeline: Timeline,
     /// Limit on the size of the tables.
     pub quota: Quota,
 }
 
-/// The parts of one log entry that all nodes skip on an administrator's command (protocol.md §7.9).
-/// A part is one operation, or the entry's timer and session callbacks. The default is none.
+/// The parts of one log entry that all nodes skip on an administrator's command
+/// (docs/internals/protocol/divergence.md#panics). A part is one operation, or the entry's timer
+/// and session callbacks. The default is none.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Skip(u64);
 
@@ -112,7 +113,8 @@ impl Skip {
     /// several operations.
     pub const FIRST: Self = Self(0b11);
 
-    /// Encodes the parts: bit 0 for the callbacks, and bit `n + 1` for the operation at position `n`.
+    /// Encodes the parts: bit 0 for the callbacks, and bit `n + 1` for the operation at position
+    /// `n`.
     pub const fn to_bits(self) -> u64 {
         self.0
     }

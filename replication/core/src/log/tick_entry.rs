@@ -1,5 +1,5 @@
 //! The contents of a tick entry: an entry without a request, with which the leader advances time
-//! and maintains sessions (protocol.md §5.9).
+//! and maintains sessions (docs/internals/protocol/services.md#timers).
 
 use bytes::{Buf, BufMut, Bytes};
 use hovercraft_multicast::message::NUMBER_MAX;

@@ -1,11 +1,11 @@
 //! The members of a group: [`Membership`], and the steps from one membership to the next
-//! (protocol.md §7.6).
+//! (docs/internals/protocol/membership.md#membership).
 //!
 //! # Contract
-//! A log entry of kind [`Membership`](crate::log::entry::EntryKind::Membership) contains the *whole*
-//! membership from there on. A node uses the latest one in its log, committed or not, as described
-//! in Raft's dissertation (§4.1 there). If that entry is replaced, the previous membership is in
-//! force again.
+//! A log entry of kind [`Membership`](crate::log::entry::EntryKind::Membership) contains the
+//! *whole* membership from there on. A node uses the latest one in its log, committed or not, as
+//! described in Raft's dissertation (§4.1 there). If that entry is replaced, the previous
+//! membership is in force again.
 //!
 //! So no node can campaign, vote or count votes under a membership older than the one it has
 //! acknowledged. A restart needs nothing but the log. The `raft` crate would change its
@@ -219,7 +219,7 @@ impl Membership {
     }
 
     /// Whether there are exactly three voters and no change is in progress. Any two of them are
-    /// then a majority (protocol.md §5.6).
+    /// then a majority (docs/internals/protocol/normal-case.md#commit).
     pub fn has_three_voters(&self) -> bool {
         let voters = self.members.values().try_fold(0, |voters, member| match member.role {
             MemberRole::Voter => Some(voters + 1),

@@ -7,8 +7,8 @@ use super::MessageError;
 use crate::id::{LogIndex, Term};
 use crate::log::entry::{ENTRY_LEN, Entry};
 
-/// Entries to append after `prev` (protocol.md §5.4). All entries are of one term. If the term
-/// changes within a range of the log, the leader sends several Appends.
+/// Entries to append after `prev` (docs/internals/protocol/normal-case.md#append). All entries are
+/// of one term. If the term changes within a range of the log, the leader sends several Appends.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Append {
     /// Index of the entry that precedes the first entry of this Append.
@@ -90,7 +90,8 @@ impl Append {
         }
     }
 
-    /// Parses the fields after the envelope. `from` reads `message`, whose memory the result shares.
+    /// Parses the fields after the envelope. `from` reads `message`, whose memory the result
+    /// shares.
     pub(super) fn parse(message: &super::Source<'_>, from: &mut Reader<'_>) -> Result<Self, MessageError> {
         let AppendHead { prev, prev_term, commit, persisted, arm, entries_term, count } = AppendHead::parse(from)?;
         let count = count as usize;

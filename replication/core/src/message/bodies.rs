@@ -1,5 +1,5 @@
-//! Fetch, Bodies and ForwardIds: recovery of request bodies that multicast has lost (protocol.md
-//! §7.1).
+//! Fetch, Bodies and ForwardIds: recovery of request bodies that multicast has lost
+//! (docs/internals/protocol/loss.md#missing-body).
 
 use std::ops::Range;
 

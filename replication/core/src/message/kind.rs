@@ -1,4 +1,4 @@
-//! The byte of the envelope that names the kind of a message (protocol.md §4).
+//! The byte of the envelope that names the kind of a message (docs/internals/protocol/messages.md).
 
 pub(super) use hovercraft_multicast::message::kind::{AGG_COMMIT, APPEND, APPEND_ACK, ARM, ARMED};
 

@@ -1,4 +1,5 @@
-//! The reply of a member that was found at a new address (protocol.md §7.14).
+//! The reply of a member that was found at a new address
+//! (docs/internals/protocol/networks.md#members-that-move).
 
 use hovercraft_multicast::message::{Reader, Writer};
 use r2p2::Address;

@@ -1,5 +1,5 @@
-//! Messages between nodes (protocol.md §4). They have fixed layouts in network byte order, with
-//! terms and indices of 64 bits.
+//! Messages between nodes (docs/internals/protocol/messages.md). They have fixed layouts in network
+//! byte order, with terms and indices of 64 bits.
 //!
 //! Every message is the body of one R2P2 message of type RAFT_MSG. It starts with an [`Envelope`],
 //! and the rest depends on its kind. The layouts that the aggregator and the gateway also read are
@@ -78,18 +78,20 @@ pub enum Message {
     Members(Membership),
     /// Tells a newly started node process that the sender accepts it as a member. As far as the
     /// sender knows, the receiver has not forgotten any vote or acknowledgement that it gave
-    /// earlier (§7.5).
+    /// earlier (docs/internals/protocol/restart.md).
     PeerHelloAck(PeerHelloAck),
-    /// The sender refuses the receiver's messages (§7.5). The receiver's member id, its boot id
-    /// (the random id of its copy of the data) or its stored data is not what the sender expects.
+    /// The sender refuses the receiver's messages (docs/internals/protocol/restart.md). The
+    /// receiver's member id, its boot id (the random id of its copy of the data) or its stored data
+    /// is not what the sender expects.
     Refused(Refused),
     /// Challenge to a member that sends from an unknown address. The member proves that it receives
-    /// there by echoing the number (§7.14).
+    /// there by echoing the number (docs/internals/protocol/networks.md#members-that-move).
     Locate(u64),
     /// Reply to a Locate, the challenge that verifies a member's new address. It echoes the
     /// challenge number.
     Located(Located),
-    /// Tests whether a datagram with the given number of padding bytes arrives (§7.17).
+    /// Tests whether a datagram with the given number of padding bytes arrives
+    /// (docs/internals/protocol/networks.md#length-of-datagrams).
     Probe(u16),
     /// Reply to a Probe, with the number of padding bytes that arrived.
     Probed(u16),

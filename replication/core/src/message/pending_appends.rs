@@ -1,5 +1,6 @@
 //! Reorder buffer for Appends that cannot be accepted yet, because an earlier Append or a body is
-//! still missing (protocol.md §5.5, §7.2).
+//! still missing (docs/internals/protocol/normal-case.md#acknowledgement,
+//! docs/internals/protocol/loss.md#lost-or-reordered-append).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -76,8 +77,8 @@ impl PendingAppends {
         self.entries += append.entries.0.len();
         self.bytes += append.encoded_len();
         self.held.insert(prev, (at, append));
-        // The log needs the first Appends first. A follower that catches up would otherwise fill the
-        // buffer with the shared Appends, which are far ahead.
+        // The log needs the first Appends first. A follower that catches up would otherwise fill
+        // the buffer with the shared Appends, which are far ahead.
         let mut has_room = true;
         while let Some(last) = self.held.last_key_value().map(|(prev, _)| *prev).filter(|_| self.is_overfull()) {
             self.take(last);

@@ -1,4 +1,5 @@
-//! The messages with which nodes get a read index (protocol.md §5.8).
+//! The messages with which nodes get a read index
+//! (docs/internals/protocol/normal-case.md#direct-reads).
 
 use hovercraft_multicast::message::{Reader, Writer};
 use r2p2::Instant;
@@ -17,7 +18,8 @@ pub struct ReadRound {
     pub replies: Vec<ReadIndex>,
 }
 
-/// A follower's message about direct reads. It confirms a round, asks for a read index, or does both.
+/// A follower's message about direct reads. It confirms a round, asks for a read index, or does
+/// both.
 ///
 /// It says nothing about the sender's log, so it never waits for the disk.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -1,4 +1,5 @@
-//! Messages with which a node replaces entries that its disk has lost (protocol.md §7.5).
+//! Messages with which a node replaces entries that its disk has lost
+//! (docs/internals/protocol/restart.md).
 
 use bytes::Bytes;
 use hovercraft_multicast::message::{Reader, Writer};
@@ -90,7 +91,8 @@ impl RepairReply {
         }
     }
 
-    /// Parses the fields after the envelope. `from` reads `message`, whose memory the result shares.
+    /// Parses the fields after the envelope. `from` reads `message`, whose memory the result
+    /// shares.
     pub(super) fn parse(message: &super::Source<'_>, from: &mut Reader<'_>) -> Result<Self, MessageError> {
         let fetch = RepairFetch::parse(from)?;
         let holding = match from.u8()? {

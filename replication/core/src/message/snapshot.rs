@@ -1,5 +1,5 @@
 //! Messages for the transfer of snapshots, to nodes that need entries which the leader has removed
-//! (protocol.md §7.4).
+//! (docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins).
 
 use hovercraft_multicast::message::{Reader, Writer};
 
@@ -56,7 +56,7 @@ pub struct Behind {
 }
 
 /// Asks a member to keep its log while the sender receives a snapshot and catches up from it
-/// (protocol.md §7.4).
+/// (docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Hold {
     /// The sender needs the entries after this index. `None` releases its hold.
@@ -108,7 +108,8 @@ impl SnapshotChunk {
         to.bytes(&self.chunk.bytes);
     }
 
-    /// Parses the fields after the envelope. `from` reads `message`, whose memory the result shares.
+    /// Parses the fields after the envelope. `from` reads `message`, whose memory the result
+    /// shares.
     pub(super) fn parse(message: &super::Source<'_>, from: &mut Reader<'_>) -> Result<Self, MessageError> {
         let info = SnapshotInfo::parse(&from.array()?);
         if info.index >= super::NUMBER_MAX || info.term >= super::NUMBER_MAX || info.id == 0 || info.len == 0 {

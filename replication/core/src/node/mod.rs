@@ -21,8 +21,8 @@
 //! - `now` never goes backwards.
 //! - The driver states the time of day now and then ([`Node::set_time_of_day`]).
 //! - If datagrams of clients and of nodes are waiting at the same time, those of clients go in
-//!   first. Otherwise the node would take a body for lost although it has arrived (protocol.md
-//!   §5.5).
+//!   first. Otherwise the node would take a body for lost although it has arrived
+//!   (docs/internals/protocol/normal-case.md#acknowledgement).
 //! - The driver states when each datagram of a client has arrived in its socket, and
 //!   [stamps](r2p2::wire::stamp) the applier's replies when they leave.
 //! - Outputs of the same kind are carried out in the order in which they were returned.
@@ -42,11 +42,11 @@
 //!   another thread. Entries are reported to [`Node::handle_applied`] and
 //!   [`Node::handle_apply_report`] after their replies have been sent, at once if the node
 //!   [awaits](Node::awaits_applied) them. Direct reads are reported to
-//!   [`Node::handle_executed_reads`], hashes of the state to [`Node::handle_digest`], and snapshots to
-//!   [`Node::handle_snapshot_store`].
-//! - [`Output::SnapshotStore`] is work for a [`SnapshotStore`](crate::snapshot::SnapshotStore) or
-//!   for the [`Journal`], which may be slow and must not block the network. It is reported
+//!   [`Node::handle_executed_reads`], hashes of the state to [`Node::handle_digest`], and snapshots
 //!   to [`Node::handle_snapshot_store`].
+//! - [`Output::SnapshotStore`] is work for a [`SnapshotStore`](crate::snapshot::SnapshotStore) or
+//!   for the [`Journal`], which may be slow and must not block the network. It is reported to
+//!   [`Node::handle_snapshot_store`].
 //!
 //! # Invariants
 //! - Equal inputs at equal times lead to equal outputs. All randomness comes from the seed in the
@@ -60,12 +60,12 @@
 //!
 //! # Structure
 //! A `Node` is in one of three states: unreplicated, repairing or running. It matches that once for
-//! each input, and calls a handler, which has the control flow between the parts. **The path of a write
-//! is in `handlers/replication.rs`.**
+//! each input, and calls a handler, which has the control flow between the parts. **The path of a
+//! write is in `handlers/replication.rs`.**
 //!
-//! Each part owns its state, borrows a `Context` and the parts that it needs as arguments, and returns
-//! what has to happen next. No part knows a handler. The parts are grouped by subject, and a group
-//! imports only groups above it in this table.
+//! Each part owns its state, borrows a `Context` and the parts that it needs as arguments, and
+//! returns what has to happen next. No part knows a handler. The parts are grouped by subject, and
+//! a group imports only groups above it in this table.
 //!
 //! | Group | Has |
 //! |---|---|
@@ -79,9 +79,9 @@
 //! | `admin` | decisions on membership and settings, and reports; both only read the parts |
 //! | `parts`, `handlers` | the struct with all parts; the control flow between them |
 //!
-//! A node is *steady* while no change is under way. An input of an operation then causes only the work
-//! of that operation, and the earliest of the other timers is kept. Every other input, and each tick,
-//! makes the node ask all its parts.
+//! A node is *steady* while no change is under way. An input of an operation then causes only the
+//! work of that operation, and the earliest of the other timers is kept. Every other input, and
+//! each tick, makes the node ask all its parts.
 //!
 //! Only a handler lets Raft take a step, whose results are carried out at once (`Parts::step`).
 
@@ -172,8 +172,8 @@ enum State {
 
 /// Construction, and the cycle of inputs and outputs.
 impl Node {
-    /// Creates a node with an empty log that has not heard any other node. `classify` is
-    /// the [classifier](crate::service::Machine::classifier) of the service.
+    /// Creates a node with an empty log that has not heard any other node. `classify` is the
+    /// [classifier](crate::service::Machine::classifier) of the service.
     pub fn new(now: Instant, config: NodeConfig, classify: fn(u32, &[u8]) -> Class) -> Self {
         Self::restart(now, config, classify, Stored::default(), &mut MemoryJournal::default())
             .expect("an empty store is valid")
@@ -427,11 +427,12 @@ impl Node {
     }
 }
 
-/// Reads of this node's replica by its own process (protocol.md §5.13).
+/// Reads of this node's replica by its own process
+/// (docs/internals/protocol/services.md#local-reads).
 impl Node {
     /// Starts a local read. It ends with [`Output::LocalReadFailed`], or with a
-    /// [`LocalReply`](crate::applier::LocalReply) of the applier, whichever comes first. If the node
-    /// stops, the driver must fail all pending reads.
+    /// [`LocalReply`](crate::applier::LocalReply) of the applier, whichever comes first. If the
+    /// node stops, the driver must fail all pending reads.
     pub fn read_locally(&mut self, now: Instant, read: LocalRead) {
         if self.takes_routine_input(now) {
             self.parts.read_locally(read);
@@ -466,7 +467,7 @@ impl Node {
 
     /// Before a shutdown, asks a quorum to confirm the hash of the state after all entries so far,
     /// and stores that hash. The next start can then detect if the service executes even the last
-    /// requests differently (protocol.md §7.13).
+    /// requests differently (docs/internals/protocol/divergence.md#replicas-that-differ).
     ///
     /// Returns `true` if the hash is stored or cannot be stored, and `false` while the work is in
     /// progress. The caller repeats the call for a short time, and drains the node's outputs after
@@ -532,8 +533,9 @@ impl Node {
         }
     }
 
-    /// Handles a result of [`Applier::take_executed_reads`](crate::applier::Applier::take_executed_reads),
-    /// whose replies were sent at the time `at`.
+    /// Handles a result of
+    /// [`Applier::take_executed_reads`](crate::applier::Applier::take_executed_reads), whose
+    /// replies were sent at the time `at`.
     ///
     /// The report may wait for the next input, unless it [is urgent](ExecutedReads::is_urgent).
     pub fn handle_executed_reads(&mut self, now: Instant, at: Instant, executed: ExecutedReads) {
@@ -569,7 +571,7 @@ impl Node {
     ///
     /// After a panic, the node continues to vote and to store entries. The service panics on every
     /// replica, so if the nodes stopped, no leader could commit the decision to skip the entry
-    /// (protocol.md §7.9).
+    /// (docs/internals/protocol/divergence.md#panics).
     pub fn handle_halted(&mut self, halt: Option<Halt>) {
         if self.parts.execution.handle_halted(halt, &mut self.parts.out) {
             self.parts.unsettle();
@@ -646,11 +648,11 @@ impl Node {
         self.parts.out.respond_to_admin(request, self.committed_membership().epoch, report);
     }
 
-    /// Adds a node to the group as a learner. Call it repeatedly until it returns the identity of the
-    /// new member, which is known when the change is committed.
+    /// Adds a node to the group as a learner. Call it repeatedly until it returns the identity of
+    /// the new member, which is known when the change is committed.
     ///
     /// An earlier incarnation of the node is removed first, if the leader no longer hears it
-    /// (protocol.md §7.5).
+    /// (docs/internals/protocol/restart.md).
     pub fn admit(&mut self, now: Instant, applicant: &Applicant) -> Result<Option<MemberId>, CommandError> {
         let change = self.changes(now).admit(applicant)?;
         self.carry_out(change)
@@ -663,7 +665,7 @@ impl Node {
     }
 
     /// Makes this node the only member of the group, after a majority of the members has been lost
-    /// permanently (protocol.md §7.5).
+    /// permanently (docs/internals/protocol/restart.md).
     ///
     /// All entries in this node's log count as committed. Requests that the other members
     /// acknowledged, but that never reached this node's log, are lost. All other members are
@@ -782,16 +784,17 @@ impl Node {
     ///
     /// `uptime` is the reading of a monotonic clock that keeps running while the machine is
     /// suspended. If `time` makes a large jump relative to `uptime`, the node does not follow the
-    /// jump (protocol.md §3.6).
+    /// jump (docs/internals/protocol/clusters.md#time-of-day).
     pub fn set_time_of_day(&mut self, now: Instant, uptime: Duration, time: UnixTime) {
         self.parts.time.set_time_of_day(now, uptime, time, self.parts.leader.as_ref(), &mut self.parts.out);
     }
 
-    /// Handles a measurement of a durable node's disk (protocol.md §7.19). Below the floor, the node
-    /// stops with [`StorageError::Full`].
+    /// Handles a measurement of a durable node's disk
+    /// (docs/internals/protocol/snapshots.md#disk-space). Below the floor, the node stops with
+    /// [`StorageError::Full`].
     ///
-    /// The driver calls this about ten times a second, and counts the working space of checkpoints and
-    /// merges as available. Without any call, the node assumes unlimited space.
+    /// The driver calls this about ten times a second, and counts the working space of checkpoints
+    /// and merges as available. Without any call, the node assumes unlimited space.
     pub fn handle_disk_space(&mut self, space: DiskSpace) {
         self.parts.intake.quota_mut().set_disk(space);
         if !self.is_stopped() {
@@ -885,7 +888,7 @@ impl Node {
 
     /// Whether this node has received a message from `member`. If so, this node remembers the
     /// sender's boot id, a random id of its process or stored data. It rejects a process that
-    /// claims to be the same member with another boot id (protocol.md §7.5).
+    /// claims to be the same member with another boot id (docs/internals/protocol/restart.md).
     pub fn has_heard(&self, member: MemberId) -> bool {
         self.parts.peers.boot_id(member).is_some()
     }

@@ -287,7 +287,8 @@ impl Parts {
 
     /// Whether this node is responsible for acknowledging the first packet of a multi-packet
     /// request from a client without a session. Exactly one node of a group must do so: a leader
-    /// that has recently heard from a quorum (§3.2).
+    /// that has recently heard from a quorum
+    /// (docs/internals/protocol/wire.md#multi-packet-messages).
     pub(super) fn acknowledges_handshakes(&self) -> bool {
         let is_unrivalled = |leader: &Leader| leader.is_unrivalled(self.now, self.raft());
         self.config.mode == Mode::Unreplicated || self.leader.as_ref().is_some_and(is_unrivalled)

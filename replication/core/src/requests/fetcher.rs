@@ -1,5 +1,5 @@
-//! Retrieval of missing request bodies from other nodes (protocol.md §7.1): when to ask, and which
-//! node.
+//! Retrieval of missing request bodies from other nodes
+//! (docs/internals/protocol/loss.md#missing-body): when to ask, and which node.
 //!
 //! A body is fetched in pieces, each of which is requested separately. The pieces in flight share
 //! one congestion window. Each node has its own timeout, and near nodes are asked first.
@@ -308,7 +308,8 @@ impl Fetcher {
         };
         self.flow.arrived(now, sent, question.len, queue);
         // A node answers in order. So earlier pieces that are still missing after a quarter of the
-        // round trip are lost, as in RACK (RFC 8985). Their timeout may be 16 times that of a short body.
+        // round trip are lost, as in RACK (RFC 8985). Their timeout may be 16 times that of a short
+        // body.
         let due = now + now.since(sent) / 4;
         for (id, earlier) in self.questions.range_mut((piece.0, 0)..piece) {
             let is_overtaken = earlier.asked.last().is_some_and(|(peer, at)| *peer == from && *at <= sent);
@@ -326,7 +327,8 @@ impl Fetcher {
         let slowness = self.wanted.get(&piece.0).map_or(1, Wanted::slowness);
         let timeout = self.limits.retry(1).saturating_mul(slowness).max(source.round_trip.timeout());
         for (id, other) in self.questions.range_mut((piece.0, 0)..=(piece.0, u32::MAX)) {
-            // Fewer requests are usual if the nearest node lacks the body, or the round trip is long.
+            // Fewer requests are usual if the nearest node lacks the body, or the round trip is
+            // long.
             let [_, _, _, _, .., (_, last)] = other.asked[..] else { continue };
             other.asked.drain(..other.asked.len() - 2);
             self.again.remove(&other.due);
@@ -781,8 +783,9 @@ mod tests {
         }
     }
 
-    /// Fetches a body of 64 pieces from the nodes 2 to 9, and returns whether it has arrived. `answer`
-    /// gets a node and the number of a piece. It returns whether the node has it, or `None` for silence.
+    /// Fetches a body of 64 pieces from the nodes 2 to 9, and returns whether it has arrived.
+    /// `answer` gets a node and the number of a piece. It returns whether the node has it, or
+    /// `None` for silence.
     fn fetch_long_body(mut answer: impl FnMut(u16, u32) -> Option<bool>) -> bool {
         let peers: Vec<MemberId> = (2..10).map(|node| MemberId::new(NodeId(node), Incarnation(1))).collect();
         let body = Bytes::from(vec![7; 64 * PIECE_LEN]);

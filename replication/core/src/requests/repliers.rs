@@ -1,5 +1,6 @@
 //! Choice of the replier, the node that answers a request, with a bounded queue per node
-//! (protocol.md §1 "bounded queue", §5.3).
+//! (docs/reference/glossary.md "bounded queue",
+//! docs/internals/protocol/normal-case.md#order-and-replier).
 //!
 //! An entry stays in its replier's queue until it is committed, executed and reported as applied.
 //! With a distant majority or slow disks, a queue holds many entries although the replier is not
@@ -613,7 +614,8 @@ mod tests {
     #[test]
     fn a_queue_grows_up_to_its_limit_while_commits_take_long_but_not_for_a_slow_node() {
         assert_eq!(longest_queue(500, 30, 1000), 500);
-        // The delay of the shortest queue becomes the base, and the margin above it fits a few more.
+        // The delay of the shortest queue becomes the base, and the margin above it fits a few
+        // more.
         assert!(longest_queue(500, 1, 1) <= QUEUE_MIN * 3 / 2, "{}", longest_queue(500, 1, 1));
     }
 

@@ -1,8 +1,9 @@
 //! Deduplication of sessionless requests before they are ordered.
 //!
 //! Every node remembers the sessionless writes that have been ordered, so that neither this leader
-//! nor the next orders a late copy (protocol.md §1 "identity", §3.3). This never influences the
-//! execution of entries. A client that needs exactly-once semantics uses a session.
+//! nor the next orders a late copy (docs/reference/glossary.md "identity",
+//! docs/internals/protocol/sessions.md). This never influences the execution of entries. A client
+//! that needs exactly-once semantics uses a session.
 //!
 //! A copy cannot be told from a new request with the same RPC id and body, and a new request that
 //! is taken for a copy gets no reply. So a read, which may be executed twice, is never remembered.

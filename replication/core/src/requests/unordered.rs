@@ -1,5 +1,5 @@
-//! The unordered set: requests that a node has received and that have no log entry yet (protocol.md
-//! §1). It is bounded in count, bytes and age.
+//! The unordered set: requests that a node has received and that have no log entry yet
+//! (docs/reference/glossary.md). It is bounded in count, bytes and age.
 
 use std::time::Duration;
 
@@ -11,8 +11,9 @@ use crate::id::Term;
 use crate::log::entry::RequestHead;
 
 /// Maximum number of times that a follower sends the same leader the body of a request that the
-/// leader has missed (§7.1). After that, the follower stops reporting the request to that leader.
-/// The second copy makes up for a lost datagram, so that the client need not wait for its timeout.
+/// leader has missed (docs/internals/protocol/loss.md#missing-body). After that, the follower stops
+/// reporting the request to that leader. The second copy makes up for a lost datagram, so that the
+/// client need not wait for its timeout.
 const SENT_MAX: u8 = 2;
 
 /// Time for which a node still keeps a request that has no log entry, after the client has given up
@@ -29,7 +30,8 @@ pub struct UnorderedLimits {
     /// Maximum total size in bytes of the bodies of the requests that have no log entry yet.
     pub bytes_max: usize,
     /// Maximum time for which a node keeps a request that has no log entry. It exceeds the sum of
-    /// the longest wait in the leader's queue and two retransmission timeouts (§7.1).
+    /// the longest wait in the leader's queue and two retransmission timeouts
+    /// (docs/internals/protocol/loss.md#missing-body).
     pub age_max: Duration,
 }
 
@@ -150,8 +152,8 @@ impl UnorderedSet {
     }
 
     /// Puts a request back among those waiting for a log entry, because another leader has
-    /// overwritten its entry (§7.3). `at` is its original arrival time, so it is older than most
-    /// other waiting requests.
+    /// overwritten its entry (docs/internals/protocol/elections.md#leader-dies). `at` is its
+    /// original arrival time, so it is older than most other waiting requests.
     ///
     /// This ignores the set's size limits. The leader's limit on unapplied entries already bounds
     /// the number of requests that can be put back.
@@ -248,8 +250,9 @@ impl UnorderedSet {
     }
 
     /// Records that the request stored under the hash `identity` has got a log entry under a
-    /// different hash. That can happen behind NAT (protocol.md §7.16). Returns the request as it
-    /// was stored before this call.
+    /// different hash. That can happen behind NAT
+    /// (docs/internals/protocol/networks.md#clients-behind-nat). Returns the request as it was
+    /// stored before this call.
     ///
     /// A request with an empty body is removed. Any other request is kept and marked as having an
     /// entry, because a later entry may refer to it by `identity`. It also stays in the leader's

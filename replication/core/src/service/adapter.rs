@@ -1,4 +1,5 @@
-//! The state machine of a [`Service`]: [`Typed`] (protocol.md §7.11).
+//! The state machine of a [`Service`]: [`Typed`]
+//! (docs/internals/protocol/upgrades.md#rolling-upgrade).
 //!
 //! It decodes requests and encodes replies, and lets the service behave as the version in force:
 //!

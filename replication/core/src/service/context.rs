@@ -50,7 +50,8 @@ pub(crate) struct Caller {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum Seed {
     Fixed(u64),
-    /// A hash of the cluster id and the `seed` setting, which is mixed with what identifies the call.
+    /// A hash of the cluster id and the `seed` setting, which is mixed with what identifies the
+    /// call.
     OfCluster(u64),
 }
 
@@ -89,7 +90,8 @@ pub struct QueryContext {
     pub(crate) caller: Caller,
     pub(crate) clock: AgreedClock,
     pub(crate) timeline: Timeline,
-    /// Number of tokens that earlier calls of the whole service have taken without being operations.
+    /// Number of tokens that earlier calls of the whole service have taken without being
+    /// operations.
     pub(crate) token_offset: u64,
     pub(crate) partition: PartitionScope,
     pub(crate) quota: u64,
@@ -134,8 +136,9 @@ impl RecordedContext {
 }
 
 impl QueryContext {
-    /// Creates the context of a request at this index of the log, for replays and internal tests. The
-    /// time and the seed are 0, the version is 1, a reply may have 64 KiB, and there is no client.
+    /// Creates the context of a request at this index of the log, for replays and internal tests.
+    /// The time and the seed are 0, the version is 1, a reply may have 64 KiB, and there is no
+    /// client.
     #[doc(hidden)]
     pub const fn at(index: u64) -> Self {
         Self {
@@ -226,7 +229,8 @@ impl QueryContext {
         Self { seed: Seed::Fixed(seed), ..self }
     }
 
-    /// Returns this context with another value for [`reply_max`](Self::reply_max), up to `u32::MAX`.
+    /// Returns this context with another value for [`reply_max`](Self::reply_max), up to
+    /// `u32::MAX`.
     #[must_use]
     #[doc(hidden)]
     pub fn with_reply_max(self, bytes: usize) -> Self {
@@ -235,8 +239,9 @@ impl QueryContext {
 
     /// Maximum size in bytes of an encoded reply or event: the cluster's `limits.reply_max`.
     ///
-    /// The limit is a setting in the log, so it is the same on every replica, and a write may depend on
-    /// it. Use it with [`encoded_len`](super::encoded_len) to end a page of results in time:
+    /// The limit is a setting in the log, so it is the same on every replica, and a write may
+    /// depend on it. Use it with [`encoded_len`](super::encoded_len) to end a page of results in
+    /// time:
     ///
     /// ```
     /// # use hovercraft_core as hovercraft;
@@ -262,7 +267,7 @@ impl QueryContext {
     /// operation.
     ///
     /// It exceeds the index of the log entry once several operations have shared an entry
-    /// (protocol.md §3.8).
+    /// (docs/internals/protocol/bundles.md).
     ///
     /// A cluster that has lost the end of its log uses the same indices again. For numbers that
     /// leave the cluster, use [`token`](Self::token) or [`Context::new_id`].
@@ -270,18 +275,18 @@ impl QueryContext {
         self.index
     }
 
-    /// Returns a number that is greater than that of every earlier write, timer, session callback and
-    /// upgrade, even after the cluster is restored, recovered or started empty. Use it for fencing
-    /// tokens and versions.
+    /// Returns a number that is greater than that of every earlier write, timer, session callback
+    /// and upgrade, even after the cluster is restored, recovered or started empty. Use it for
+    /// fencing tokens and versions.
     ///
-    /// In a [parallel service](super::Parallel), tokens only rise among calls that share a partition,
-    /// and two partitions may see the same one. For ids, use [`Context::new_id`]. In a read, the
-    /// token promises nothing.
+    /// In a [parallel service](super::Parallel), tokens only rise among calls that share a
+    /// partition, and two partitions may see the same one. For ids, use [`Context::new_id`]. In a
+    /// read, the token promises nothing.
     ///
-    /// Tokens stay below 2^53 until the year 2255, so JSON represents them exactly. Each [`Timeline`]
-    /// starts from the time of day in microseconds. So its clocks must be roughly correct, and the
-    /// previous one must have averaged less than a million operations and callbacks per second
-    /// (protocol.md §3.7).
+    /// Tokens stay below 2^53 until the year 2255, so JSON represents them exactly. Each
+    /// [`Timeline`] starts from the time of day in microseconds. So its clocks must be roughly
+    /// correct, and the previous one must have averaged less than a million operations and
+    /// callbacks per second (docs/internals/protocol/clusters.md#timelines).
     pub const fn token(&self) -> u64 {
         self.token_of_service().wrapping_add(self.partition.token_offset)
     }
@@ -308,16 +313,16 @@ impl QueryContext {
     ///
     /// It is measured by the monotonic clocks of the group's leaders and has no relation to the
     /// time of day. It never decreases along the log, and it advances while the group is idle or
-    /// has no leader (protocol.md §3.3). Use it for durations, such as leases.
+    /// has no leader (docs/internals/protocol/sessions.md). Use it for durations, such as leases.
     ///
     /// It stands still while the whole cluster is down. Idle time before that counts only while a
     /// timer is pending or a session is open. So set a timer for each deadline that matters.
     ///
     /// # Cost in a read
-    /// Only log entries advance this time. A read that asks for it is therefore executed a second time,
-    /// after a new entry, which syncs the disks of a durable cluster. So prefer
-    /// [`has_passed`](Self::has_passed), and ask on the thread that called `query`. The same holds for
-    /// [`wall_clock`](Self::wall_clock) and [`seed`](Self::seed).
+    /// Only log entries advance this time. A read that asks for it is therefore executed a second
+    /// time, after a new entry, which syncs the disks of a durable cluster. So prefer
+    /// [`has_passed`](Self::has_passed), and ask on the thread that called `query`. The same holds
+    /// for [`wall_clock`](Self::wall_clock) and [`seed`](Self::seed).
     #[inline]
     pub fn now(&self) -> Instant {
         time_use::expire_at(Instant::ZERO);
@@ -326,8 +331,8 @@ impl QueryContext {
 
     /// Returns whether the [log time](Self::now) has reached `deadline`.
     ///
-    /// Unlike a comparison with `now`, this costs a read a log entry only if the deadline has passed
-    /// since the last entry.
+    /// Unlike a comparison with `now`, this costs a read a log entry only if the deadline has
+    /// passed since the last entry.
     ///
     /// ```
     /// # use hovercraft_core::{Instant, QueryContext};
@@ -349,7 +354,8 @@ impl QueryContext {
     /// the log, unless an operator corrects a wrong time with `hovercraft cluster accept-time`.
     ///
     /// It is within 0.2 s of the median of the members' clocks, unless those clocks have jumped
-    /// (protocol.md §3.6). Use it for dates. For durations, [`now`](Self::now) is more exact.
+    /// (docs/internals/protocol/clusters.md#time-of-day). Use it for dates. For durations,
+    /// [`now`](Self::now) is more exact.
     pub fn wall_clock(&self) -> UnixTime {
         self.clock.at(self.now())
     }
@@ -365,11 +371,11 @@ impl QueryContext {
         self.version
     }
 
-    /// Returns a seed for random numbers. Each write, timer, session callback and upgrade has its own,
-    /// in each partition and in each cluster, so seeds do not repeat after a restore.
+    /// Returns a seed for random numbers. Each write, timer, session callback and upgrade has its
+    /// own, in each partition and in each cluster, so seeds do not repeat after a restore.
     ///
-    /// Seeds are predictable for anyone who knows the cluster id and the `seed` setting. Do not derive
-    /// secrets from them.
+    /// Seeds are predictable for anyone who knows the cluster id and the `seed` setting. Do not
+    /// derive secrets from them.
     pub fn seed(&self) -> u64 {
         let of_service = match self.seed {
             Seed::Fixed(seed) => seed,
@@ -421,8 +427,8 @@ impl QueryContext {
 /// Every node executes every write, and executes the newest ones again after a restart. So a
 /// service must not open connections, write files or send mail. It pushes an event to a
 /// `hovercraft::Feed` instead, and a consumer of that feed carries out the side effect
-/// (docs/guide/feeds.md). Do not [send](Self::send) a message for that: it ends with its session, so
-/// a client that crashes loses it.
+/// (docs/guide/feeds.md). Do not [send](Self::send) a message for that: it ends with its session,
+/// so a client that crashes loses it.
 #[derive(Debug)]
 pub struct Context<'a, E = ()> {
     at: QueryContext,
@@ -459,9 +465,9 @@ impl<'a, E> Context<'a, E> {
     /// Returns an id that no other use of this method returns, in any partition, and also after a
     /// restore or recovery. A call may take any number of ids.
     ///
-    /// Ids rise with the [token](QueryContext::token), which keeps inserts into a table cheap. They are
-    /// easy to guess, and too large for a JSON number, so show them as text or convert them with
-    /// `Uuid::from_u128`.
+    /// Ids rise with the [token](QueryContext::token), which keeps inserts into a table cheap. They
+    /// are easy to guess, and too large for a JSON number, so show them as text or convert them
+    /// with `Uuid::from_u128`.
     ///
     /// ```
     /// # use hovercraft_core::service::{Context, Effects, QueryContext};
@@ -486,7 +492,8 @@ impl<'a, E> Context<'a, E> {
             | u128::from(self.seed() >> 28)
     }
 
-    /// Lowers [`reply_max`](QueryContext::reply_max), for a wrapper that needs a part of the reply itself.
+    /// Lowers [`reply_max`](QueryContext::reply_max), for a wrapper that needs a part of the reply
+    /// itself.
     #[doc(hidden)]
     pub fn set_reply_max(&mut self, bytes: usize) {
         self.at = self.at.with_reply_max(bytes);
@@ -512,12 +519,13 @@ impl<'a, E> Context<'a, E> {
         }
     }
 
-    /// Runs `write` on `state`, which is usually the service. If that returns an error, **all its changes of
-    /// [tables](crate::table::Table), timers and messages are undone.**
+    /// Runs `write` on `state`, which is usually the service. If that returns an error, **all its
+    /// changes of [tables](crate::table::Table), timers and messages are undone.**
     ///
-    /// **Other fields are not undone,** and neither is the replacement of a whole table. So change them after
-    /// the last step that can fail, or keep them in a table. The simulator reports a failed transaction that
-    /// has changed one. Transactions may be nested, and no other operation is affected.
+    /// **Other fields are not undone,** and neither is the replacement of a whole table. So change
+    /// them after the last step that can fail, or keep them in a table. The simulator reports a
+    /// failed transaction that has changed one. Transactions may be nested, and no other operation
+    /// is affected.
     ///
     /// ```
     /// # use hovercraft_core::service::{Context, Effects, QueryContext};

@@ -1,8 +1,8 @@
 //! Idempotency keys: a write that several clients send with the same key is executed once.
 //!
 //! A session recognises the retransmissions of one client. If that client ends without a reply,
-//! another client may repeat the request, and only a key tells the group that the two are the
-//! same. The keys and the replies to their writes are part of the replicated state.
+//! another client may repeat the request, and only a key tells the group that the two are the same.
+//! The keys and the replies to their writes are part of the replicated state.
 //!
 //! An idempotency key belongs to the client key that has used it, its *owner*. So no other owner
 //! can read its reply, take it first, or push it out of the table.
@@ -51,8 +51,8 @@ const ANY_REQUEST: u128 = 0;
 #[error("an idempotency key must have 1 to {KEY_LEN_MAX} printable ASCII characters")]
 pub struct InvalidKey;
 
-/// Checks an idempotency key that a caller has chosen. Rust and HTTP clients accept the same keys, so
-/// either can retry the write of the other. No valid key starts with [`KEY_OF_SESSION`].
+/// Checks an idempotency key that a caller has chosen. Rust and HTTP clients accept the same keys,
+/// so either can retry the write of the other. No valid key starts with [`KEY_OF_SESSION`].
 ///
 /// # Errors
 /// The key is empty or too long, or has a character that is not printable ASCII.
@@ -61,8 +61,8 @@ pub fn check_key(key: &str) -> Result<(), InvalidKey> {
     if is_printable && (1..=KEY_LEN_MAX).contains(&key.len()) { Ok(()) } else { Err(InvalidKey) }
 }
 
-/// Adds an idempotency key of 1 to [`KEY_LEN_MAX`] bytes to an encoded request
-/// of a [`Service`](super::Service).
+/// Adds an idempotency key of 1 to [`KEY_LEN_MAX`] bytes to an encoded request of a
+/// [`Service`](super::Service).
 ///
 /// The result is the encoding of a pair: the request is followed by the key. A read ignores its
 /// key.
@@ -126,8 +126,8 @@ impl IdempotencyTable {
         }
     }
 
-    /// If a write with the idempotency key `key` was executed before, writes its stored reply, or
-    /// a refusal if the requests differ. Returns false if the key is unknown, so that the write must
+    /// If a write with the idempotency key `key` was executed before, writes its stored reply, or a
+    /// refusal if the requests differ. Returns false if the key is unknown, so that the write must
     /// be executed.
     pub(super) fn repeat(&self, at: &QueryContext, key: &str, request: &[u8], reply: &mut Reply) -> bool {
         let (key, request) = identify(at, key, request);
@@ -199,7 +199,8 @@ impl IdempotencyTable {
 
     /// Frees space in the table: finds the client credential whose remembered writes take the most
     /// space, as `size` measures it, and forgets its oldest write. On a tie, the credential with
-    /// the oldest write is chosen. The newest write always stays, because its retry is the likeliest.
+    /// the oldest write is chosen. The newest write always stays, because its retry is the
+    /// likeliest.
     fn shrink_largest(&mut self, size: fn(&Share) -> usize) {
         let newest = self.executed.keys().next_back();
         let shares = self.owners.iter().filter(|(_, share)| share.numbers.front() != newest);

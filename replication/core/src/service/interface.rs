@@ -33,9 +33,9 @@ pub trait Interface: 'static {
 
     /// Returns whether the service executes a request as a read or as a write.
     ///
-    /// A client uses this only to route the request: while the cluster is busy, a read goes to a single
-    /// node. The service's own `classify` decides how it is executed. [`Class::Write`] is always
-    /// correct, whereas a write that is sent as a read may take one retransmission longer.
+    /// A client uses this only to route the request: while the cluster is busy, a read goes to a
+    /// single node. The service's own `classify` decides how it is executed. [`Class::Write`] is
+    /// always correct, whereas a write that is sent as a read may take one retransmission longer.
     fn classify(request: &Self::Request) -> Class;
 
     /// Encodes a request.
@@ -85,8 +85,8 @@ impl Interface for Bytes {
     type Reply = Self;
     type Event = Self;
 
-    /// Returns [`Class::Write`], because only the service understands the bytes. Clients of raw bytes
-    /// have methods that take the class.
+    /// Returns [`Class::Write`], because only the service understands the bytes. Clients of raw
+    /// bytes have methods that take the class.
     fn classify(_: &[u8]) -> Class {
         Class::Write
     }

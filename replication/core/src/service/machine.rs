@@ -15,8 +15,8 @@ use crate::service::table::Summary;
 /// A [`StateMachine`] as a trait object, so that the applier, the runtime and the simulator are
 /// compiled once for all services.
 ///
-/// Users never implement this trait: every state machine converts [`Into`] a `Box<dyn Machine>`.
-/// A call through it costs one indirect jump, and allocates nothing.
+/// Users never implement this trait: every state machine converts [`Into`] a `Box<dyn Machine>`. A
+/// call through it costs one indirect jump, and allocates nothing.
 pub trait Machine: Any + Send {
     /// Returns [`StateMachine::VERSION`].
     fn version(&self) -> u32;
@@ -44,7 +44,8 @@ pub trait Machine: Any + Send {
     /// Returns the function that [classifies](StateMachine::classify) a request as a read or a
     /// write. Its arguments are the service version that the cluster runs, and the request.
     fn classifier(&self) -> fn(u32, &[u8]) -> Class;
-    /// Returns [`StateMachine::allow_over_quota`], with the arguments of the [classifier](Self::classifier).
+    /// Returns [`StateMachine::allow_over_quota`], with the arguments of the
+    /// [classifier](Self::classifier).
     fn quota_filter(&self) -> fn(u32, &[u8]) -> bool;
     /// Answers a duplicate by its idempotency key; see [`StateMachine::repeat_reply`].
     fn repeat_reply(&self, request: &[u8], context: &QueryContext, reply: &mut Reply) -> bool;
@@ -81,8 +82,8 @@ pub trait Machine: Any + Send {
     fn partitions(&mut self) -> Option<&mut dyn Partitions>;
 }
 
-/// Whether the [classifier](Machine::classifier) `classify` takes `request` for a read in this version
-/// of the service. A request on which it panics is not one.
+/// Whether the [classifier](Machine::classifier) `classify` takes `request` for a read in this
+/// version of the service. A request on which it panics is not one.
 pub fn is_read(classify: fn(u32, &[u8]) -> Class, version: u32, request: &[u8]) -> bool {
     crate::panics::catch(|| classify(version, request)) == Ok(Class::Read)
 }

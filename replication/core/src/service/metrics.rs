@@ -14,8 +14,8 @@ const NODE_PREFIX: &str = "hovercraft_";
 /// Collects the gauges and counters of a service for one Prometheus scrape.
 ///
 /// The node passes an empty collection to [`Service::metrics`](super::Service::metrics). A test can
-/// do the same, and inspect the result with [`get`](Self::get) and [`error`](Self::error). `Display`
-/// writes the Prometheus text format.
+/// do the same, and inspect the result with [`get`](Self::get) and [`error`](Self::error).
+/// `Display` writes the Prometheus text format.
 ///
 /// Names of metrics and labels consist of ASCII letters, digits and `_`, and do not start with a
 /// digit. After an invalid name, a duplicate series or an exceeded limit, the node exports none of
@@ -101,7 +101,8 @@ impl Metrics {
         Self::default()
     }
 
-    /// Adds a value that can rise and fall. If a metric has several series, the first `help` counts.
+    /// Adds a value that can rise and fall. If a metric has several series, the first `help`
+    /// counts.
     pub fn gauge(&mut self, name: &str, help: &str, value: impl MetricValue) {
         self.add(Kind::Gauge, name, help, value.to_f64());
     }

@@ -84,8 +84,8 @@ pub type BoxError = Box<dyn std::error::Error + Send + Sync>;
 ///
 /// # Determinism
 /// [`apply`](Self::apply) must compute its changes and its reply from three things only: the state,
-/// the request and the [`Context`]. Copies that compute anything else diverge. In
-/// particular `apply` must not use:
+/// the request and the [`Context`]. Copies that compute anything else diverge. In particular
+/// `apply` must not use:
 ///
 /// - a clock: use [`Context::now`](QueryContext::now);
 /// - a random number generator with its own seed: use [`Context::seed`](QueryContext::seed);
@@ -131,8 +131,8 @@ pub trait StateMachine: Send + 'static {
     ///
     /// The node that accepts the request calls this before the request has a position in the log,
     /// so the decision must depend on the bytes alone. For a request in the log that node is the
-    /// leader, and all other nodes use its decision. The client has no influence on it (protocol.md
-    /// §6.3).
+    /// leader, and all other nodes use its decision. The client has no influence on it
+    /// (docs/internals/protocol/invariants.md#the-service-classifies-requests).
     ///
     /// If in doubt, return [`Class::Write`]. Every node then executes the request with
     /// [`apply`](Self::apply), which is always correct, but costs more.
@@ -150,7 +150,8 @@ pub trait StateMachine: Send + 'static {
         Self::classify(request)
     }
 
-    /// Whether a write may run while the tables exceed the quota; see [`Service::allow_over_quota`].
+    /// Whether a write may run while the tables exceed the quota; see
+    /// [`Service::allow_over_quota`].
     fn allow_over_quota(request: &[u8]) -> bool {
         let _ = request;
         false
@@ -185,7 +186,8 @@ pub trait StateMachine: Send + 'static {
     /// # Panics
     /// The node logs the entry and the request. The panic would occur on every node, so no node
     /// executes anything after that entry. The group continues with a corrected program, or when an
-    /// operator skips the entry with `hovercraft cluster skip` (protocol.md §7.9).
+    /// operator skips the entry with `hovercraft cluster skip`
+    /// (docs/internals/protocol/divergence.md#panics).
     fn apply(&mut self, request: &Bytes, context: &mut Context<'_>, reply: &mut Reply);
 
     /// Executes a read: writes the reply and changes nothing.
@@ -247,7 +249,8 @@ pub trait StateMachine: Send + 'static {
 
     /// Returns a hash of the whole state, equal on all nodes that executed the same writes.
     ///
-    /// Replicas compare it four times per second (protocol.md §7.13), so it should be cheap: update
+    /// Replicas compare it four times per second
+    /// (docs/internals/protocol/divergence.md#replicas-that-differ), so it should be cheap: update
     /// it with each write. A node that restores a snapshot and gets another hash stops.
     ///
     /// With the default, `None`, replicas compare only their replies to writes.
@@ -273,8 +276,8 @@ pub trait StateMachine: Send + 'static {
     /// has the log entries it needs.
     ///
     /// # Errors
-    /// An error that says what is wrong with the bytes. The node stops and reports it, so the
-    /// state may be anything afterwards. A panic counts as an error too.
+    /// An error that says what is wrong with the bytes. The node stops and reports it, so the state
+    /// may be anything afterwards. A panic counts as an error too.
     fn restore(&mut self, snapshot: &[u8]) -> Result<(), BoxError>;
 
     /// Returns a view of the whole state as it is now. Another thread writes it to the disk while

@@ -1,4 +1,4 @@
-//! Limits the nesting of requests, replies and events (protocol.md §3.3).
+//! Limits the nesting of requests, replies and events (docs/internals/protocol/sessions.md).
 //!
 //! Serde recurses once for each level of a value, so a short request of a type that contains itself
 //! could overflow the stack of every node. A *level* is an enum, an option, a sequence or a map.

@@ -1,13 +1,15 @@
-//! The fencing tokens that the callbacks of a parallel service have taken (protocol.md §3.7).
+//! The fencing tokens that the callbacks of a parallel service have taken
+//! (docs/internals/protocol/clusters.md#timelines).
 
 use super::parallel::{PARTITIONS_MAX, PartitionSet};
 use crate::mixing::mix;
 
-/// For each partition, the offset that is added to an operation's [token](super::QueryContext::token).
+/// For each partition, the offset that is added to an operation's
+/// [token](super::QueryContext::token).
 ///
-/// A write may start on a worker before the timers of *other* partitions have fired, so it cannot know
-/// how many tokens they will take. Each partition therefore counts its own callbacks, like a Lamport
-/// clock, and a call on several partitions continues from the highest count.
+/// A write may start on a worker before the timers of *other* partitions have fired, so it cannot
+/// know how many tokens they will take. Each partition therefore counts its own callbacks, like a
+/// Lamport clock, and a call on several partitions continues from the highest count.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct PartitionTokens {
     /// Empty until the first callback, and then [`PARTITIONS_MAX`] long.
@@ -26,8 +28,8 @@ impl PartitionTokens {
         offset
     }
 
-    /// Returns the offset for a callback on the partitions in `set`. Unlike a write, a callback has no
-    /// operation of its own, so it moves all later tokens of these partitions up by one.
+    /// Returns the offset for a callback on the partitions in `set`. Unlike a write, a callback has
+    /// no operation of its own, so it moves all later tokens of these partitions up by one.
     pub(crate) fn for_callback(&mut self, set: PartitionSet) -> u64 {
         self.offsets.resize(PARTITIONS_MAX, 0);
         let offset = self.highest_in(set);

@@ -1,5 +1,5 @@
 //! The beginning of a cluster's timeline, and what follows from it for tokens and leases
-//! (protocol.md §3.7).
+//! (docs/internals/protocol/clusters.md#timelines).
 
 use std::time::Duration;
 
@@ -15,12 +15,12 @@ const LEAD_MARGIN: u64 = 1_000_000;
 /// The part of a log that one cluster has written.
 ///
 /// A timeline begins when a cluster starts empty, is restored from a backup, or is recovered from
-/// one node. The state may then be missing the last writes of an earlier timeline, whose clients still
-/// hold fencing tokens and rely on leases. A cluster cannot know whether it had a predecessor, so
-/// every timeline assumes that there was an earlier one.
+/// one node. The state may then be missing the last writes of an earlier timeline, whose clients
+/// still hold fencing tokens and rely on leases. A cluster cannot know whether it had a
+/// predecessor, so every timeline assumes that there was an earlier one.
 ///
-/// The default is a timeline without a known beginning. Its fencing tokens are the log indices,
-/// and no lease has to wait for earlier leases to expire.
+/// The default is a timeline without a known beginning. Its fencing tokens are the log indices, and
+/// no lease has to wait for earlier leases to expire.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Timeline {
     /// Log index of the first entry of this timeline (the part of the log that one cluster has
@@ -45,8 +45,8 @@ impl Timeline {
     /// leader wrote into that entry, and `date` is the time of day.
     ///
     /// The timeline's first fencing token is at least the time of day in microseconds. Tokens grow
-    /// by one for each operation and callback, which on average is slower than that clock. So the first token
-    /// exceeds all tokens that were issued in any history that was lost.
+    /// by one for each operation and callback, which on average is slower than that clock. So the
+    /// first token exceeds all tokens that were issued in any history that was lost.
     #[must_use]
     #[doc(hidden)]
     pub fn next(self, index: u64, now: Instant, date: UnixTime) -> Self {

@@ -1,4 +1,5 @@
-//! The timers of a service: [`Timers`], a part of the replicated state (protocol.md §5.9).
+//! The timers of a service: [`Timers`], a part of the replicated state
+//! (docs/internals/protocol/services.md#timers).
 
 use std::collections::{BTreeMap, BTreeSet};
 

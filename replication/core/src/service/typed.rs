@@ -18,8 +18,8 @@ use super::{
 ///
 /// # Determinism
 /// [`apply`](Self::apply) must compute its changes and its reply from three things only: the state,
-/// the request and the [`Context`]. Copies that compute anything else diverge. In
-/// particular `apply` must not use:
+/// the request and the [`Context`]. Copies that compute anything else diverge. In particular
+/// `apply` must not use:
 ///
 /// - a clock: use [`Context::now`](QueryContext::now);
 /// - a random number generator with its own seed: use [`Context::seed`](QueryContext::seed);
@@ -28,8 +28,8 @@ use super::{
 /// - the environment: files, sockets, environment variables, thread ids or addresses in memory.
 ///
 /// # Limits
-/// An encoded request has at most `limits.request_max` bytes, and a reply `limits.reply_max`
-/// (64 KiB each by default; see [`QueryContext::reply_max`]). Each call should return within a few
+/// An encoded request has at most `limits.request_max` bytes, and a reply `limits.reply_max` (64
+/// KiB each by default; see [`QueryContext::reply_max`]). Each call should return within a few
 /// milliseconds: the node executes no other request meanwhile, unless the service is a
 /// [`ParallelService`](super::ParallelService). A state of many megabytes belongs into
 /// [tables](crate::table::Table), which may be larger than memory.
@@ -131,11 +131,13 @@ pub trait Service: Serialize + DeserializeOwned + Send + 'static {
         None
     }
 
-    /// Adds gauges and counters that describe the state. The node exports them with its own metrics.
+    /// Adds gauges and counters that describe the state. The node exports them with its own
+    /// metrics.
     ///
     /// A node calls this only when it is scraped, and executes no request meanwhile. So report
     /// totals that the state already has, instead of scanning a table. A partition of a
-    /// [`ParallelService`](super::ParallelService) reports its own values, with the label `partition`.
+    /// [`ParallelService`](super::ParallelService) reports its own values, with the label
+    /// `partition`.
     ///
     /// ```
     /// # use hovercraft_core::service::{Class, Context, Metrics, QueryContext, Service};
@@ -154,7 +156,8 @@ pub trait Service: Serialize + DeserializeOwned + Send + 'static {
     /// ```
     ///
     /// # Panics
-    /// After a panic, this scrape has none of the service's metrics. The node logs it and continues.
+    /// After a panic, this scrape has none of the service's metrics. The node logs it and
+    /// continues.
     fn metrics(&self, metrics: &mut Metrics) {
         let _ = metrics;
     }

@@ -1,4 +1,5 @@
-//! The time of day on which the members of a group have agreed (protocol.md §3.6).
+//! The time of day on which the members of a group have agreed
+//! (docs/internals/protocol/clusters.md#time-of-day).
 
 use std::fmt;
 use std::ops::Add;
@@ -13,8 +14,9 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 /// The range ends in the year 2554, and converting a time outside of it is an error. So this type
 /// suits timestamps and deadlines, but not dates of birth.
 ///
-/// The text form is RFC 3339. Human-readable serde formats such as JSON use it too, because JavaScript
-/// would round the number. Binary formats store the number, so keys of tables sort by time.
+/// The text form is RFC 3339. Human-readable serde formats such as JSON use it too, because
+/// JavaScript would round the number. Binary formats store the number, so keys of tables sort by
+/// time.
 ///
 /// ```
 /// # use hovercraft_core as hovercraft;

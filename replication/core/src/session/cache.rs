@@ -238,7 +238,7 @@ impl ReplyCache {
 
     /// Chooses a cached reply to evict, to make room for a new reply to a client with the
     /// credential `owner`. Returns the buffer (run) that begins with the chosen reply. The choice
-    /// keeps one credential from displacing another (protocol.md §3.5).
+    /// keeps one credential from displacing another (docs/internals/protocol/keys.md).
     ///
     /// A credential is *heavy* if its replies use at least the average amount of memory. Among the
     /// oldest replies, the first that belongs to a heavy credential is chosen. If there is none,

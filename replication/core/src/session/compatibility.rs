@@ -1,5 +1,5 @@
 //! Whether the client of a session is compatible with the service version in force:
-//! [`Compatibility`] (protocol.md §3.3).
+//! [`Compatibility`] (docs/internals/protocol/sessions.md).
 //!
 //! The compatibility follows from the client's ClientHello and the descriptors in the log, never
 //! from the program of a node. The session table stores no ClientHello, because one may have many

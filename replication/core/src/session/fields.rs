@@ -1,5 +1,5 @@
-//! Reads and writes the fields of a snapshot section as a stream, so that a large section is never in
-//! memory twice. Numbers are in network byte order.
+//! Reads and writes the fields of a snapshot section as a stream, so that a large section is never
+//! in memory twice. Numbers are in network byte order.
 
 use std::io::{self, Read, Write};
 

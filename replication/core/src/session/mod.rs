@@ -1,5 +1,6 @@
 //! Exactly-once execution: [`SessionTable`] is the part of the replicated state that records which
-//! operations were executed (protocol.md §3.3, §6.8).
+//! operations were executed (docs/internals/protocol/sessions.md,
+//! docs/internals/protocol/invariants.md#at-most-once).
 //!
 //! The table is a function of the log alone. Every replica updates its table for the same entries
 //! in the same order, no matter which replica answers them. So all replicas make the same
@@ -284,8 +285,9 @@ impl SessionTable {
     ///
     /// The victim belongs to a credential with the most sessions, preferably `owner`. So a client
     /// cannot push out the sessions of a credential with fewer sessions by opening its own
-    /// (protocol.md §3.5). The search takes the least recently used such session. If there is none
-    /// among the first `LOOKED_AT_MAX` sessions, it takes the credential's oldest one.
+    /// (docs/internals/protocol/keys.md). The search takes the least recently used such session. If
+    /// there is none among the first `LOOKED_AT_MAX` sessions, it takes the credential's oldest
+    /// one.
     fn victim(&self, owner: u32) -> Option<Handle> {
         let (most, oldest) = self.owners.most()?;
         if self.owners.count(owner) >= most {
@@ -460,8 +462,8 @@ impl SessionTable {
         session.cached(seq, &self.cache).map_or(gone, Remembered::Reply)
     }
 
-    /// Marks a session as used by the entry at `index`, which contains no request. Returns
-    /// whether the session is open.
+    /// Marks a session as used by the entry at `index`, which contains no request. Returns whether
+    /// the session is open.
     pub fn keep_alive(&mut self, (client, owner): (u64, u32), index: LogIndex, address: Address) -> bool {
         let Some(handle) = self.find(client, owner) else { return false };
         if !mutated!(KeepAliveIgnored) {
@@ -503,8 +505,8 @@ impl SessionTable {
         !self.ended.is_empty()
     }
 
-    /// Returns the address from which the client of an open session was last heard, in a request
-    /// or a keep-alive, and the id of that client's authentication key.
+    /// Returns the address from which the client of an open session was last heard, in a request or
+    /// a keep-alive, and the id of that client's authentication key.
     pub fn owner(&self, client: u64) -> Option<(Address, u32)> {
         let session = self.sessions.get(*self.by_client.get(&client)?);
         Some((session.address, session.owner))

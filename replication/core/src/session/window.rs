@@ -1,7 +1,7 @@
 //! [`Window`]: the recent seqs that a session has executed, with one bit for each.
 
-/// The sequence numbers (seqs) that a session has executed, within the sliding range [first, first
-/// + width).
+/// The sequence numbers (seqs) that a session has executed, within the sliding range [first,
+/// first + width).
 #[derive(Clone, Debug)]
 pub(super) struct Window {
     first: u64,

@@ -1,5 +1,5 @@
 //! Snapshots: their format, the store in which a node keeps them, and their transfer between nodes
-//! (protocol.md §7.4).
+//! (docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins).
 //!
 //! # Format
 //! A snapshot is a stream: the length of the metadata (u32, network byte order), the metadata, the
@@ -90,8 +90,7 @@ pub struct Opened {
     pub info: SnapshotInfo,
     /// The snapshot's metadata, which the node core defines: the membership, the settings and more.
     pub meta: Bytes,
-    /// The state. An error of the kind [`io::ErrorKind::InvalidData`] means that it is
-    /// damaged.
+    /// The state. An error of the kind [`io::ErrorKind::InvalidData`] means that it is damaged.
     pub state: Box<dyn Read + Send>,
 }
 

@@ -1,4 +1,5 @@
-//! The congestion window of a node or an operator that copies a snapshot (protocol.md §7.4).
+//! The congestion window of a node or an operator that copies a snapshot
+//! (docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins).
 
 use std::collections::BTreeMap;
 use std::time::Duration;

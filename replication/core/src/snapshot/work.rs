@@ -74,7 +74,8 @@ pub enum SnapshotStoreWork {
     },
     /// Take the next step in converting the newest checkpoint (the incrementally saved state on
     /// disk) into a snapshot that other nodes and backups can read. Results in
-    /// [`SnapshotStoreEvent::Exporting`], or after the last step in [`SnapshotStoreEvent::Exported`].
+    /// [`SnapshotStoreEvent::Exporting`], or after the last step in
+    /// [`SnapshotStoreEvent::Exported`].
     Export,
     /// Cancel the running conversion of a checkpoint (the incrementally saved state on disk) into a
     /// snapshot, and drop its progress. No event reports a result.

@@ -9,9 +9,10 @@ const OVERHEAD_MAX: u64 = 1024 * MIB;
 /// Lower bound on [`DiskSpace::segment_max`], because starting a segment costs several syncs.
 const SEGMENT_MIN: u64 = MIB / 4;
 
-/// A measurement of a file system, in bytes (protocol.md §7.19).
+/// A measurement of a file system, in bytes (docs/internals/protocol/snapshots.md#disk-space).
 ///
-/// The limits depend only on `size`, so they are equal on equal disks and do not move with the load.
+/// The limits depend only on `size`, so they are equal on equal disks and do not move with the
+/// load.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct DiskSpace {
     /// Bytes that this process can still write.

@@ -94,7 +94,8 @@ impl StorageError {
         }
     }
 
-    /// The error of the operating system that caused this one. The message already contains its text.
+    /// The error of the operating system that caused this one. The message already contains its
+    /// text.
     pub fn os_error(&self) -> Option<&io::Error> {
         match self {
             Self::Full(fault) | Self::Io(fault) | Self::OpenFiles(fault) => fault.cause.as_deref(),
@@ -103,7 +104,8 @@ impl StorageError {
     }
 }
 
-/// A failed storage operation: its description, and the error of the operating system if there is one.
+/// A failed storage operation: its description, and the error of the operating system if there is
+/// one.
 ///
 /// Faults are equal if their descriptions are.
 #[derive(Clone, Debug)]

@@ -1,5 +1,5 @@
-//! The stored state hashes against which a restarted node checks the replay of its log (protocol.md
-//! §7.13).
+//! The stored state hashes against which a restarted node checks the replay of its log
+//! (docs/internals/protocol/divergence.md#replicas-that-differ).
 
 use crate::id::{LogIndex, Program};
 
@@ -8,7 +8,7 @@ use crate::id::{LogIndex, Program};
 pub const HASHES_MAX: usize = 256;
 
 /// Hashes of the replicated state after a log entry, which replicas compare to detect divergence
-/// (§7.13).
+/// (docs/internals/protocol/divergence.md#replicas-that-differ).
 ///
 /// A node that has no hash yet sends this with `index` 0. Such a message is still useful, because
 /// its header reports how much data the sender has stored.

@@ -1,4 +1,4 @@
-//! Whose data a directory contains: [`Identity`] and [`Data`] (protocol.md §7.5).
+//! Whose data a directory contains: [`Identity`] and [`Data`] (docs/internals/protocol/restart.md).
 
 use crate::id::{ClusterId, GroupId, Incarnation, MemberId};
 use crate::membership::Membership;
@@ -12,7 +12,7 @@ pub struct Identity {
     /// Id of the group member as which this node runs.
     pub member: MemberId,
     /// Random number that a node draws when it starts without data. It distinguishes this copy of
-    /// the member's state from any other copy (protocol.md §7.5).
+    /// the member's state from any other copy (docs/internals/protocol/restart.md).
     pub boot_id: u64,
     /// Id of the cluster, or `ClusterId::UNKNOWN` if the node did not know the id when it became a
     /// member. A node that was restored from a backup takes the id from its snapshot instead of

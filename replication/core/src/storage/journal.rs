@@ -1,4 +1,5 @@
-//! Reading the records that a [`Storage`](super::Storage) has (protocol.md §7.4).
+//! Reading the records that a [`Storage`](super::Storage) has
+//! (docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins).
 //!
 //! # Contract
 //! A node keeps only the end of its log in memory. It reads older entries from its [`Journal`], to
@@ -48,7 +49,8 @@ pub trait Journal: Send {
     fn size_after(&self, index: LogIndex) -> u64;
 }
 
-/// A journal in memory, with which tests compare a real one. An empty one serves a node without a disk.
+/// A journal in memory, with which tests compare a real one. An empty one serves a node without a
+/// disk.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct MemoryJournal {
     terms: Terms,

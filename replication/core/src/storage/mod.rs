@@ -1,13 +1,16 @@
-//! Durable state of a node, and the [`Storage`] trait that keeps it (protocol.md §6.1, §6.2, §7.5).
+//! Durable state of a node, and the [`Storage`] trait that keeps it
+//! (docs/internals/protocol/invariants.md#rafts-guarantees,
+//! docs/internals/protocol/invariants.md#no-acknowledgement-without-the-body,
+//! docs/internals/protocol/restart.md).
 //!
 //! # Contract
 //! With a durable policy the node core hands out [`crate::Output::Persist`] batches, numbered from
-//! 1 without gaps. The driver passes them to a [`Storage`] in this order. When a batch is as safe as
-//! the policy demands, the driver reports it with [`crate::Node::handle_persisted`]. A report covers
-//! all earlier batches, so one [`Storage::sync`] can serve many of them (group commit).
+//! 1 without gaps. The driver passes them to a [`Storage`] in this order. When a batch is as safe
+//! as the policy demands, the driver reports it with [`crate::Node::handle_persisted`]. A report
+//! covers all earlier batches, so one [`Storage::sync`] can serve many of them (group commit).
 //!
 //! The numbers continue when the node restarts. The other members remember them, and so recognise a
-//! node whose data was replaced by an old copy (protocol.md §7.5).
+//! node whose data was replaced by an old copy (docs/internals/protocol/restart.md).
 //!
 //! Until the report arrives, the core lets no other node rely on the contents of the batch:
 //!
@@ -19,7 +22,8 @@
 //!
 //! After a crash [`Storage::load`] returns everything up to the last sync. Of the batches written
 //! later it may return any *prefix*. Each batch is complete or absent, with one exception. If its
-//! compaction replaces the whole log, that may be stored first, with the hard state and the boot ids.
+//! compaction replaces the whole log, that may be stored first, with the hard state and the boot
+//! ids.
 //!
 //! Loading returns only the terms of the records. The node reads the records from a [`Journal`].
 //!
@@ -61,7 +65,8 @@ pub struct HardState {
     pub vote: Option<MemberId>,
 }
 
-/// Progress of another member's storage, as far as a node knows (§7.5).
+/// Progress of another member's storage, as far as a node knows
+/// (docs/internals/protocol/restart.md).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct PeerStorage {
     /// The member whose storage progress this is.
@@ -96,7 +101,7 @@ pub struct Persist {
     /// Term and vote, if they have changed.
     pub hard_state: Option<HardState>,
     /// The members that this node has heard from for the first time, each with the random id that
-    /// identifies that member's stored data (§7.5).
+    /// identifies that member's stored data (docs/internals/protocol/restart.md).
     pub boot_ids: Vec<(MemberId, u64)>,
     /// For other members, the last write that each is known to have persisted. Each item replaces
     /// the stored item for the same member.
@@ -104,16 +109,17 @@ pub struct Persist {
     /// The record of this node's process starts, which replaces the stored one. It is empty except
     /// in the first batch of a process.
     pub starts: Starts,
-    /// Hashes of the replicated state that a quorum has confirmed since the last batch (§7.13).
-    /// Each hash belongs to a log entry, and is removed from storage when that entry is compacted.
+    /// Hashes of the replicated state that a quorum has confirmed since the last batch
+    /// (docs/internals/protocol/divergence.md#replicas-that-differ). Each hash belongs to a log
+    /// entry, and is removed from storage when that entry is compacted.
     pub hashes: ConfirmedHashes,
     /// Index and term of the last entry of a persisted snapshot. The log up to there may be
     /// removed. If the stored entry at this index has another term, the whole log must be removed.
     pub compacted: Option<(LogIndex, Term)>,
     /// Whether this batch begins a fresh part of the journal, because the earlier part is damaged.
-    /// The storage keeps this batch and all later ones apart from the
-    /// earlier ones. Once their records are compacted, a restart reads nothing of the earlier
-    /// batches. The flag itself is not stored.
+    /// The storage keeps this batch and all later ones apart from the earlier ones. Once their
+    /// records are compacted, a restart reads nothing of the earlier batches. The flag itself is
+    /// not stored.
     pub starts_afresh: bool,
     /// Whether the node has saved its replicated state to disk (a checkpoint) since the previous
     /// batch. A restart then needs few of the earlier log records. The storage may note where those
@@ -123,7 +129,8 @@ pub struct Persist {
     /// repair changes no term. A repair with records removes none. A repair without records
     /// truncates the log so that it ends before the index `first`.
     pub is_repair: bool,
-    /// Index of the first record. Except in a repair, the records replace everything stored from there on.
+    /// Index of the first record. Except in a repair, the records replace everything stored from
+    /// there on.
     pub first: LogIndex,
     /// The log entries to persist, in log order. If there are none, the batch leaves the stored log
     /// unchanged, unless it is a repair (`is_repair`).
@@ -161,8 +168,8 @@ pub struct Stored {
     /// The Raft terms of the stored log entries. They begin after the last compacted entry; a
     /// snapshot contains the state up to that entry.
     pub log: Terms,
-    /// The newest intact snapshot and its metadata. The storage leaves this empty, and the driver fills
-    /// it in ([`crate::table::load_newest`]).
+    /// The newest intact snapshot and its metadata. The storage leaves this empty, and the driver
+    /// fills it in ([`crate::table::load_newest`]).
     pub snapshot: Option<(SnapshotInfo, Bytes)>,
     /// Newer snapshots in the snapshot store that cannot be read.
     pub damaged_snapshots: Vec<SnapshotInfo>,

@@ -1,4 +1,4 @@
-//! The processes that have written a node's data (protocol.md §7.5).
+//! The processes that have written a node's data (docs/internals/protocol/restart.md).
 //!
 //! The number of a batch alone does not identify its contents. A process that starts from an
 //! outdated copy of the store reuses the numbers of the batches that the copy lacks. So the data

@@ -1,4 +1,5 @@
-//! Writes the state in a snapshot straight into a new file of tables: [`Import`] (protocol.md §7.18).
+//! Writes the state in a snapshot straight into a new file of tables: [`Import`]
+//! (docs/internals/protocol/snapshots.md#tables).
 
 use std::sync::Arc;
 

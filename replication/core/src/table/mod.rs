@@ -1,4 +1,5 @@
-//! Checkpoints and snapshots of the tables of a service (protocol.md §7.18).
+//! Checkpoints and snapshots of the tables of a service
+//! (docs/internals/protocol/snapshots.md#tables).
 //!
 //! The tables themselves are in `service::table`. Other crates find both parts here.
 //!
@@ -11,8 +12,8 @@
 //!
 //! # Contract
 //! A *checkpoint* is one transaction of the engine. It has the changes of all tables since the last
-//! one, and everything else that a snapshot of its index would have. The node core decides when
-//! one is due, the applier freezes the state, and the driver calls
+//! one, and everything else that a snapshot of its index would have. The node core decides when one
+//! is due, the applier freezes the state, and the driver calls
 //! [`Frozen::save`](crate::applier::Frozen::save) on another thread.
 //! Nothing else writes to a file that has a checkpoint.
 //!
@@ -24,7 +25,8 @@
 //!    further checkpoint is written.
 //! 5. A received snapshot goes into a new file. So no checkpoint of the old state can overwrite it.
 //!    That file gets its checkpoint only when the whole snapshot has matched its id.
-//! 6. A file with a checkpoint is removed only when a newer one is synced, or after it was set aside.
+//! 6. A file with a checkpoint is removed only when a newer one is synced, or after it was set
+//!    aside.
 
 mod import;
 mod pieces;

@@ -1,10 +1,10 @@
 //! The state outside the tables, as a checkpoint stores it: in *pieces*.
 //!
 //! That state has the sessions, replies, timers, events, idempotency keys and the service's other
-//! fields. Each piece is stored under its hash, so a checkpoint writes only those that have changed.
-//! The contents decide where a piece ends, as in FastCDC (USENIX ATC 2016), so an insertion changes
-//! only the pieces around it. Both directions stream, because the state can take much of a node's
-//! memory.
+//! fields. Each piece is stored under its hash, so a checkpoint writes only those that have
+//! changed. The contents decide where a piece ends, as in FastCDC (USENIX ATC 2016), so an
+//! insertion changes only the pieces around it. Both directions stream, because the state can take
+//! much of a node's memory.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Write};

@@ -50,7 +50,8 @@ pub(super) struct Record {
 }
 
 impl Record {
-    /// Creates the record of a checkpoint with these `tables`, whose remaining state is in `pieces`.
+    /// Creates the record of a checkpoint with these `tables`, whose remaining state is in
+    /// `pieces`.
     pub(super) fn new(
         (owner, wanted): (u64, &SnapshotWanted),
         (tables, last_id): (Vec<(TableId, Totals)>, TableId),

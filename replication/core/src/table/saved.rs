@@ -43,8 +43,8 @@ impl Saved {
     }
 }
 
-/// Reads the pieces of a checkpoint as one stream. After an error, [`Store::check`](super::Store::check)
-/// returns its cause.
+/// Reads the pieces of a checkpoint as one stream. After an error,
+/// [`Store::check`](super::Store::check) returns its cause.
 pub(crate) struct PieceReader {
     /// Declared before `saved`, which holds the file, so that it is dropped first.
     version: Arc<dyn Version>,

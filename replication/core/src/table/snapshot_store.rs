@@ -1,5 +1,5 @@
 //! The [`SnapshotStore`] of a durable node: snapshots without tables are files, and those with
-//! tables are [views](super::view) of its [`Store`] (protocol.md §7.18).
+//! tables are [views](super::view) of its [`Store`] (docs/internals/protocol/snapshots.md#tables).
 
 use std::collections::BTreeMap;
 use std::io;

@@ -150,9 +150,10 @@ impl Store {
 
 /// Writing and loading checkpoints, which save the replicated state to disk.
 impl Store {
-    /// Saves the replicated state to disk as a checkpoint, and blocks until it is synced. `write_rest`
-    /// writes the state outside the tables, and returns frozen copies of the tables. Returns `None`
-    /// if the node's state has been replaced since the caller read the counter `generation`.
+    /// Saves the replicated state to disk as a checkpoint, and blocks until it is synced.
+    /// `write_rest` writes the state outside the tables, and returns frozen copies of the tables.
+    /// Returns `None` if the node's state has been replaced since the caller read the counter
+    /// `generation`.
     pub(crate) fn commit(
         &self,
         wanted: &SnapshotWanted,
@@ -199,8 +200,8 @@ impl Store {
             record.write(batch, &pieces)?;
             places.iter().try_for_each(|(image, id, is_new)| self.write_table(batch, &image.copy, *id, *is_new))
         });
-        // Another thread may have found damage and renamed the file. The node must then stop with that
-        // error, after which it repairs itself, and not with the error of a missing path.
+        // Another thread may have found damage and renamed the file. The node must then stop with
+        // that error, after which it repairs itself, and not with the error of a missing path.
         committed.map_err(|error| if matches!(error, StorageError::Full(_)) { error } else { file.fail(&error) })?;
 
         for (image, id, _) in &places {
@@ -335,8 +336,8 @@ impl Store {
 /// Methods that let other nodes and backups read the state saved on disk as if it were a snapshot.
 impl Store {
     /// Performs the next step of turning the newest checkpoint (the state last saved to disk) into
-    /// a snapshot for other nodes and backups. Returns [`SnapshotStoreEvent::Exporting`], or after the
-    /// last step [`SnapshotStoreEvent::Exported`].
+    /// a snapshot for other nodes and backups. Returns [`SnapshotStoreEvent::Exporting`], or after
+    /// the last step [`SnapshotStoreEvent::Exported`].
     ///
     /// # Errors
     /// As for [`check`](Self::check).

@@ -1,4 +1,5 @@
-//! A checkpoint that can be read as a snapshot, without a copy: [`View`] (protocol.md §7.18).
+//! A checkpoint that can be read as a snapshot, without a copy: [`View`]
+//! (docs/internals/protocol/snapshots.md#tables).
 //!
 //! The stream of a view has the bytes that a snapshot of the same state would have. They are
 //! generated in *blocks* of whole chunks. A view remembers the keys at which some blocks begin, so

@@ -12,7 +12,8 @@ use crate::storage::{Journal, StorageError, Stored};
 /// # Errors
 /// The node must stop after any error. A full disk while receiving a snapshot is an event, not an
 /// error. So is a failure to read a requested chunk or the journal, or to scrub a snapshot or the
-/// journal, unless the process is out of file descriptors: the node would take that event for damage.
+/// journal, unless the process is out of file descriptors: the node would take that event for
+/// damage.
 pub fn carry_out(
     snapshot_store: &mut dyn SnapshotStore,
     (journal, store): (&mut dyn Journal, Option<&Store>),

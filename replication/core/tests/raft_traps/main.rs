@@ -1,4 +1,5 @@
-//! Undocumented behaviour of the `raft` crate 0.7 on which our code relies (`protocol.md §11`).
+//! Undocumented behaviour of the `raft` crate 0.7 on which our code relies
+//! (docs/internals/protocol/raft-crate.md`).
 //!
 //! Every test uses the crate itself, not our wrappers. When an upgrade of the crate changes its
 //! behaviour, the failing test shows which rule of our code depends on it. The doc comments say

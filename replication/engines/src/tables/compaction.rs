@@ -1,18 +1,19 @@
 //! Merges runs, so that reads search few of them and deleted data frees its space.
 //!
-//! The policy is size-tiered. Runs of similar size are merged when there are ten of them. All runs are
-//! merged when they weigh one and a half times as much as the live entries. So an entry is written
-//! about five times, and the files stay below twice the data. On a disk without space for that,
-//! they are merged earlier: when the garbage exceeds its [share of the free space](garbage_max).
+//! The policy is size-tiered. Runs of similar size are merged when there are ten of them. All runs
+//! are merged when they weigh one and a half times as much as the live entries. So an entry is
+//! written about five times, and the files stay below twice the data. On a disk without space for
+//! that, they are merged earlier: when the garbage exceeds its [share of the free
+//! space](garbage_max).
 //!
 //! Tombstones slow scans down long before they take much space. So the newest runs are also merged
-//! once scans have [wasted](Run::wasted) as much on their tombstones as the merge costs, as in LevelDB's
-//! seek compaction. Any merge drops the tombstones that hide nothing in an older run, so a queue
-//! never has to be merged with the large data below it.
+//! once scans have [wasted](Run::wasted) as much on their tombstones as the merge costs, as in
+//! LevelDB's seek compaction. Any merge drops the tombstones that hide nothing in an older run, so
+//! a queue never has to be merged with the large data below it.
 //!
 //! A merge goes through the keys in *steps*, like the incremental compaction of ScyllaDB. Each step
-//! writes one file, and removes the input files that it has passed. So a merge needs little space, a
-//! crash loses only one step, and a long merge does not delay short ones.
+//! writes one file, and removes the input files that it has passed. So a merge needs little space,
+//! a crash loses only one step, and a long merge does not delay short ones.
 
 use std::ops::{Bound, Range};
 
@@ -54,8 +55,8 @@ fn amplification(runs: &Runs) -> u64 {
     runs.live.as_ref().filter(|_| runs.runs.len() > 1).map_or(0, |live| all * 100 / live.weight.max(1))
 }
 
-/// Returns how much garbage the disk tolerates: a third of the free space above the reserve. The rest
-/// is for the commits and the WAL that are written until a merge has freed it.
+/// Returns how much garbage the disk tolerates: a third of the free space above the reserve. The
+/// rest is for the commits and the WAL that are written until a merge has freed it.
 fn garbage_max(space: DiskSpace) -> u64 {
     let above_reserve = space.available.saturating_sub(space.reserve());
     // Without a little of this, every checkpoint below the reserve would rewrite all data.
@@ -81,8 +82,8 @@ pub(super) fn debt(runs: &Runs, space: DiskSpace, commit_bytes: u64) -> u64 {
 
     let mut by_space = 0;
     if crowds_disk(runs, space) {
-        // At this pace, all files are merged before the commits have added `tolerated` again. Narrowed
-        // merges need several passes, so the pace also drops as the garbage grows.
+        // At this pace, all files are merged before the commits have added `tolerated` again.
+        // Narrowed merges need several passes, so the pace also drops as the garbage grows.
         let tolerated = garbage_max(space) as f64;
         let pace = runs.files().count() as f64 * commit_bytes as f64 / tolerated;
         by_space = (pace * garbage(runs) as f64 / tolerated) as u64;

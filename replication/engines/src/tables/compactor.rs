@@ -53,7 +53,8 @@ impl Compactor {
         let space = tree.directory().space();
         let pinned = self.pinned_runs(&runs, space);
 
-        // Another process may have taken the space on which these merges counted. Their steps so far remain.
+        // Another process may have taken the space on which these merges counted. Their steps so
+        // far remain.
         let budget = compaction::merge_budget(space);
         let inputs: usize = self.merges.iter().map(Merge::input_count).sum();
         if space.available < space.reserve() && self.working_space() > budget && inputs > 2 {

@@ -1,11 +1,11 @@
 //! One immutable file of sorted entries: [`SortedFile`]. `lsm-tree` has its format, with blocks,
 //! checksums, index and Bloom filter.
 //!
-//! The checksum of a block does not cover its place. After a lost write, the disk may show an intact
-//! block of a deleted file there. So the entries of a file have consecutive sequence numbers from a
-//! random start, and every read checks them. A key counts as missing only between two consecutive
-//! entries, or if index or filter lack it. Their blocks have no such numbers, but match their checksums
-//! only at the exact offset. So each file begins with a *padding* of random length.
+//! The checksum of a block does not cover its place. After a lost write, the disk may show an
+//! intact block of a deleted file there. So the entries of a file have consecutive sequence numbers
+//! from a random start, and every read checks them. A key counts as missing only between two
+//! consecutive entries, or if index or filter lack it. Their blocks have no such numbers, but match
+//! their checksums only at the exact offset. So each file begins with a *padding* of random length.
 
 use std::fs;
 use std::ops::Bound;
@@ -278,7 +278,8 @@ pub(super) struct FileWriter {
     writer: Writer,
     /// A second descriptor of the file, because `writer` has no method that syncs.
     handle: fs::File,
-    /// Dropped after the descriptors, so that deleting an unfinished file frees its space immediately.
+    /// Dropped after the descriptors, so that deleting an unfinished file frees its space
+    /// immediately.
     file: SortedFile,
     purpose: Purpose,
     /// Total size of the written entries, in bytes, at which the next sync is due.
@@ -317,7 +318,8 @@ impl FileWriter {
         entry.0[..].clone_into(&mut info.keys.1);
         info.weight += weight(&entry);
         if info.weight >= self.check_at {
-            // Index and filter are written last, and with large keys they exceed the entries' overhead.
+            // Index and filter are written last, and with large keys they exceed the entries'
+            // overhead.
             let claimed = (info.weight + SYNCED_EVERY) / 4 * 5;
             let written = self.handle.metadata().map_err(io_error)?.len();
             directory.check_space(claimed.saturating_sub(written), self.purpose)?;

@@ -1,15 +1,17 @@
 //! The [`Engine`] of tables: a log-structured merge tree whose files are those of `lsm-tree`.
 //!
 //! # Contract
-//! The node's journal is the write-ahead log, and the changes in memory are the memtable. So a commit
-//! only writes its sorted changes as a new run of files, and then replaces the manifest. A thread
-//! merges runs in the background. docs/internals/architecture/tables.md says why manifest and
-//! compaction are our own.
+//! The node's journal is the write-ahead log, and the changes in memory are the memtable. So a
+//! commit only writes its sorted changes as a new run of files, and then replaces the manifest. A
+//! thread merges runs in the background. docs/internals/architecture/tables.md says why manifest
+//! and compaction are our own.
 //!
 //! # Invariants
-//! 1. The manifest names only synced files, and a file is deleted only after a synced manifest lacks it.
+//! 1. The manifest names only synced files, and a file is deleted only after a synced manifest
+//!    lacks it.
 //! 2. A file never changes, and stays as long as a [`Version`] has it. No read waits for a write.
-//! 3. After a failed write, sync or compaction that is no lack of space, nothing is written any more.
+//! 3. After a failed write, sync or compaction that is no lack of space, nothing is written any
+//!    more.
 //!
 //! # Working space
 //! A checkpoint and the merges that follow it may use the disk's floor. The bytes that they have

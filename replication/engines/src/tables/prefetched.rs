@@ -26,7 +26,8 @@ type Slot = Mutex<Option<Arc<Lookup>>>;
 pub(super) struct Lookup {
     key: Slice,
     hash: u64,
-    /// The value of the key. The outer `None` means that the read has failed, or that the value is too long.
+    /// The value of the key. The outer `None` means that the read has failed, or that the value is
+    /// too long.
     result: OnceLock<Option<Option<Bytes>>>,
 }
 

@@ -1,4 +1,5 @@
-//! The contents of a tree at one moment: [`Runs`] of sorted files, and the manifest that names them.
+//! The contents of a tree at one moment: [`Runs`] of sorted files, and the manifest that names
+//! them.
 
 use std::cmp::Ordering;
 use std::collections::BinaryHeap;
@@ -20,8 +21,8 @@ use super::prefetched::{Lookup, Prefetched};
 /// Version of the format of the manifest and of the files. It is the first field of the manifest.
 const FORMAT: u16 = 1;
 
-/// Cost of a deleted key that a scan visits, as a multiple of the cost of merging its tombstone. The
-/// scan also reads the old value, and unlike a merge it makes requests wait.
+/// Cost of a deleted key that a scan visits, as a multiple of the cost of merging its tombstone.
+/// The scan also reads the old value, and unlike a merge it makes requests wait.
 const SCAN_COST: u64 = 4;
 
 /// Files whose keys do not overlap, in the order of their keys.

@@ -17,9 +17,11 @@ use super::runs::{Live, PREFIX_LEN, Run, Runs, prefixed};
 /// Ratio of the size of all live data to the target size of one file of the LSM tree. A merge needs
 /// free disk space of one file for each of its sorted runs.
 const FILES_PER_DATA: u64 = 256;
-/// Ratio of the disk's floor to the largest file, so that two runs can always be merged in half of it.
+/// Ratio of the disk's floor to the largest file, so that two runs can always be merged in half of
+/// it.
 const LARGE_FILES_PER_FLOOR: u64 = 8;
-/// The same for the files of a small tree, so that a small disk usually merges all runs in one pass.
+/// The same for the files of a small tree, so that a small disk usually merges all runs in one
+/// pass.
 const SMALL_FILES_PER_FLOOR: u64 = 32;
 
 /// Pause of the compaction when it has no work, no disk space or no write budget (credit). Work can
@@ -74,7 +76,8 @@ impl Progress {
 }
 
 impl Tree {
-    /// Creates the state of a tree that has these `runs`. `file_bytes` bounds the size of its files.
+    /// Creates the state of a tree that has these `runs`. `file_bytes` bounds the size of its
+    /// files.
     pub(super) fn new(
         directory: Arc<Directory>,
         runs: Runs,
@@ -128,7 +131,8 @@ impl Tree {
 
         self.note(|progress| {
             progress.is_committing = true;
-            // Under constant load the compaction is never idle, and new data must not pass as working space.
+            // Under constant load the compaction is never idle, and new data must not pass as
+            // working space.
             self.directory.reset_working_space();
         });
         let written = self.add_run(write);
@@ -244,8 +248,8 @@ impl Tree {
         self.note(|progress| progress.steps += 1);
     }
 
-    /// Notes that the compaction cannot run a step, and waits until it should try again. It keeps its
-    /// working space while it `is_paused`.
+    /// Notes that the compaction cannot run a step, and waits until it should try again. It keeps
+    /// its working space while it `is_paused`.
     pub(super) fn rest(&self, is_paused: bool) {
         self.note(|progress| {
             progress.is_compacting = progress.has_news;
@@ -312,8 +316,8 @@ struct NewRun<'a> {
 }
 
 impl NewRun<'_> {
-    /// Tells a checkpoint from an import, as [`Engine::commit`](hovercraft_core::table::Engine::commit)
-    /// describes.
+    /// Tells a checkpoint from an import, as
+    /// [`Engine::commit`](hovercraft_core::table::Engine::commit) describes.
     fn purpose(&self) -> Purpose {
         let runs = self.tree.newest();
         let is_first_checkpoint = self.live.is_some() && runs.runs.is_empty();

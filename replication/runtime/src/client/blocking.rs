@@ -32,8 +32,8 @@ impl<S: Interface> Client<S> {
         PipelinedClient::connect(options).map(|pipelined| Self { pipelined })
     }
 
-    /// Sends a request, and waits for the reply. [`classify`](Interface::classify) decides whether it
-    /// is sent as a read or as a write.
+    /// Sends a request, and waits for the reply. [`classify`](Interface::classify) decides whether
+    /// it is sent as a read or as a write.
     ///
     /// # Errors
     /// If there is no reply. [`CallError::executed`] says whether the request was executed anyway.
@@ -42,11 +42,12 @@ impl<S: Interface> Client<S> {
         self.pipelined.finish(ticket)
     }
 
-    /// Returns the position in the log of this client's latest reply, or the default before the first.
+    /// Returns the position in the log of this client's latest reply, or the default before the
+    /// first.
     ///
     /// A replica that has reached it has executed every write for which this client has received a
-    /// reply or an error with [`Executed::Yes`](super::Executed::Yes). Behind a router there is no common
-    /// log, so the position stays the default.
+    /// reply or an error with [`Executed::Yes`](super::Executed::Yes). Behind a router there is no
+    /// common log, so the position stays the default.
     pub fn position(&self) -> Position {
         self.pipelined.position()
     }
@@ -97,28 +98,28 @@ impl<S: Interface> Client<S> {
 }
 
 impl<S: Service> Client<S> {
-    /// Like [`call`](Self::call), but the cluster executes a write only once for each `key`, whichever
-    /// client sends it. Every retry gets the reply of that execution.
+    /// Like [`call`](Self::call), but the cluster executes a write only once for each `key`,
+    /// whichever client sends it. Every retry gets the reply of that execution.
     ///
-    /// Use this to retry a write after [`Executed::Maybe`](super::Executed::Maybe), even from another
-    /// process or with HTTP's `Idempotency-Key` header. A read ignores its key.
+    /// Use this to retry a write after [`Executed::Maybe`](super::Executed::Maybe), even from
+    /// another process or with HTTP's `Idempotency-Key` header. A read ignores its key.
     ///
-    /// - A key has 1 to 255 printable ASCII characters. Choose one for each logical operation, such as
-    ///   an order number or a UUID.
+    /// - A key has 1 to 255 printable ASCII characters. Choose one for each logical operation, such
+    ///   as an order number or a UUID.
     /// - A retry must encode to the same bytes, so the request must not contain a `HashMap` or
     ///   `HashSet`.
-    /// - Idempotency keys belong to the client key that has used them. Clients with another client key
-    ///   do not share them.
+    /// - Idempotency keys belong to the client key that has used them. Clients with another client
+    ///   key do not share them.
     /// - The cluster remembers a key for 24 hours, and at most 65,536 keys with 16 MiB of replies.
-    ///   Beyond that, it forgets the oldest ones of the client key that has the most. A retry with a
-    ///   forgotten key is executed again.
-    /// - A repeated reply describes the first execution. If that has granted a lock to another session,
-    ///   the lock does not move to this one.
+    ///   Beyond that, it forgets the oldest ones of the client key that has the most. A retry with
+    ///   a forgotten key is executed again.
+    /// - A repeated reply describes the first execution. If that has granted a lock to another
+    ///   session, the lock does not move to this one.
     ///
     /// # Errors
     /// As for [`call`](Self::call), or if the key is invalid or was used for a different request.
-    /// [`CallError::executed`] describes only this call. After one `Maybe`, a later `No` does not rule
-    /// out that the earlier call was executed.
+    /// [`CallError::executed`] describes only this call. After one `Maybe`, a later `No` does not
+    /// rule out that the earlier call was executed.
     pub fn call_idempotent(&mut self, key: &str, request: &S::Request) -> Result<S::Reply, CallError> {
         let ticket = self.pipelined.submit_idempotent(key, request)?;
         self.pipelined.finish(ticket)

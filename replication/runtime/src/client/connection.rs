@@ -180,8 +180,8 @@ impl Connection {
         }
     }
 
-    /// Waits for at most `timeout` until the service has sent a message. The wait also ends after
-    /// a call of the waker.
+    /// Waits for at most `timeout` until the service has sent a message. The wait also ends after a
+    /// call of the waker.
     pub(super) fn next_event(&mut self, timeout: Duration) -> io::Result<Option<Event>> {
         let end = self.clock.now() + timeout;
         let mut is_woken = false;

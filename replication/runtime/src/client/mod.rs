@@ -2,10 +2,10 @@
 //! The crate `hovercraft` has a client for asynchronous programs.
 //!
 //! The clients wrap two cores that perform no I/O. [`r2p2::client`] handles sessions,
-//! retransmission and the matching of replies. [`Endpoint`](hovercraft_core::client::Endpoint) keeps
-//! track of the members, so that all nodes can be replaced while operations are in flight. The clients
-//! have no threads of their own. Blocking clients receive replies and send retransmissions only while
-//! the caller waits in one of their methods.
+//! retransmission and the matching of replies. [`Endpoint`](hovercraft_core::client::Endpoint)
+//! keeps track of the members, so that all nodes can be replaced while operations are in flight.
+//! The clients have no threads of their own. Blocking clients receive replies and send
+//! retransmissions only while the caller waits in one of their methods.
 //!
 //! ```no_run
 //! use hovercraft_config::ClusterConfig;

@@ -40,8 +40,7 @@ pub struct Completion<R = Bytes> {
 /// [`submit`](Self::submit) only queues a request. The client sends requests and receives replies
 /// in [`wait`](Self::wait), [`poll`](Self::poll) and [`flush`](Self::flush). Short operations that
 /// are submitted in between share a request. The group may execute operations in flight in any
-/// order. To execute one operation after another, submit it after the
-/// other has completed.
+/// order. To execute one operation after another, submit it after the other has completed.
 ///
 /// ```no_run
 /// # mod hovercraft { pub use {hovercraft_config as config, hovercraft_runtime::client}; }
@@ -84,8 +83,8 @@ impl<S: Interface> PipelinedClient<S> {
     ///
     /// # Errors
     /// [`QueueFull`](super::CallErrorKind::QueueFull) if too many operations are waiting, or
-    /// [`RequestTooLarge`](super::CallErrorKind::RequestTooLarge). The operation is not executed, and
-    /// gets no completion.
+    /// [`RequestTooLarge`](super::CallErrorKind::RequestTooLarge). The operation is not executed,
+    /// and gets no completion.
     pub fn submit(&mut self, request: &S::Request) -> Result<Ticket, CallError> {
         Ok(self.connection.submit(S::classify(request), S::encode_request(request))?)
     }
@@ -104,11 +103,12 @@ impl<S: Interface> PipelinedClient<S> {
         was_in_flight
     }
 
-    /// Returns the position in the log of this client's latest reply, or the default before the first.
+    /// Returns the position in the log of this client's latest reply, or the default before the
+    /// first.
     ///
     /// A replica that has reached it has executed every write for which this client has received a
-    /// reply or an error with [`Executed::Yes`](super::Executed::Yes). Behind a router there is no common
-    /// log, so the position stays the default.
+    /// reply or an error with [`Executed::Yes`](super::Executed::Yes). Behind a router there is no
+    /// common log, so the position stays the default.
     pub fn position(&self) -> Position {
         self.connection.core().position()
     }
@@ -119,7 +119,8 @@ impl<S: Interface> PipelinedClient<S> {
             completed.into_iter().find(|completion| completion.ticket == ticket).map(|completion| completion.outcome)
         };
         loop {
-            // The core ends every operation by itself, so the timeout of a single wait does not matter.
+            // The core ends every operation by itself, so the timeout of a single wait does not
+            // matter.
             match self.connection.wait(Duration::from_secs(60)) {
                 Ok(completed) => {
                     let Some(outcome) = outcome_in(completed) else { continue };
@@ -172,8 +173,8 @@ impl<S: Interface> PipelinedClient<S> {
     }
 
     /// Ends the session, so that the service knows at once that this client is gone. Waits for at
-    /// most `timeout` until the group has confirmed it, and drops the events that arrive
-    /// meanwhile. The next operation opens another session.
+    /// most `timeout` until the group has confirmed it, and drops the events that arrive meanwhile.
+    /// The next operation opens another session.
     ///
     /// # Errors
     /// If the socket has failed.
@@ -276,8 +277,8 @@ impl<S: Interface> PipelinedClient<S> {
 }
 
 impl<S: Service> PipelinedClient<S> {
-    /// Like [`submit`](Self::submit), but the cluster executes a write only once for each `key`. See
-    /// [`Client::call_idempotent`](super::Client::call_idempotent).
+    /// Like [`submit`](Self::submit), but the cluster executes a write only once for each `key`.
+    /// See [`Client::call_idempotent`](super::Client::call_idempotent).
     ///
     /// # Errors
     /// As for [`submit`](Self::submit), or if the key is invalid.
@@ -287,8 +288,8 @@ impl<S: Service> PipelinedClient<S> {
 }
 
 impl PipelinedClient<Bytes> {
-    /// Like [`submit`](Self::submit), which sends raw bytes as a write, but with an explicit class. See
-    /// [`Interface::classify`] for its effect.
+    /// Like [`submit`](Self::submit), which sends raw bytes as a write, but with an explicit class.
+    /// See [`Interface::classify`] for its effect.
     ///
     /// # Errors
     /// As for [`submit`](Self::submit).

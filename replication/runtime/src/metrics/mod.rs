@@ -1,4 +1,5 @@
-//! The measurements of a running node: counters, gauges, and the [`telemetry`] of single operations.
+//! The measurements of a running node: counters, gauges, and the [`telemetry`] of single
+//! operations.
 //!
 //! They leave the node in its status report. `hovercraft-control` converts that for Prometheus.
 

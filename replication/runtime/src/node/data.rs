@@ -32,8 +32,9 @@ pub(super) fn load(
     let tables = Tables::open(&path, journal.identity().boot_id, config.limits.cache_bytes())?;
     load_newest(&mut snapshot_store, tables.store(), &mut stored)?;
     free_at_start(&mut journal, &mut snapshot_store, tables.store(), &mut stored)?;
-    // The core would stop too, but only after the service has loaded its state and the WAL has grown.
-    // It does run if a received snapshot replaces the log, because its first batch then frees the WAL.
+    // The core would stop too, but only after the service has loaded its state and the WAL has
+    // grown. It does run if a received snapshot replaces the log, because its first batch then
+    // frees the WAL.
     let frees_wal =
         stored.snapshot.as_ref().is_some_and(|(info, _)| stored.log.is_replaced_by((info.index, info.term)));
     if !frees_wal && journal.space().is_some_and(|space| space.missing_for(0) > 0) {

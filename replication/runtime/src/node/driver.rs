@@ -43,7 +43,8 @@ pub struct Parts {
     pub local: LocalReplica,
     /// Tells the node when to stop.
     pub stopper: Stopper,
-    /// Returns the counters that the program adds to each status report, such as those of its log output.
+    /// Returns the counters that the program adds to each status report, such as those of its log
+    /// output.
     pub process_counters: ExtraCounters,
 }
 
@@ -70,8 +71,8 @@ enum Phase {
 }
 
 impl Driver {
-    /// Loads the node's data, and starts all its threads but the network thread. `store` is the opened
-    /// WAL of a durable node, with its contents.
+    /// Loads the node's data, and starts all its threads but the network thread. `store` is the
+    /// opened WAL of a durable node, with its contents.
     ///
     /// # Errors
     /// The error says why the node cannot start, and what to do about it.

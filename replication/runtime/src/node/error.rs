@@ -117,8 +117,8 @@ impl StartError {
     }
 }
 
-/// Reason why one run of a node ended without a request to stop. The supervisor in `hovercraft-control`
-/// decides whether another run follows.
+/// Reason why one run of a node ended without a request to stop. The supervisor in
+/// `hovercraft-control` decides whether another run follows.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
     /// The node had to wait until a cluster made it a member, and then failed to start.

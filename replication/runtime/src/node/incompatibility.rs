@@ -1,4 +1,5 @@
-//! Compares the service versions of a program with those in a node's data (protocol.md §7.11).
+//! Compares the service versions of a program with those in a node's data
+//! (docs/internals/protocol/upgrades.md#rolling-upgrade).
 
 use std::sync::Arc;
 

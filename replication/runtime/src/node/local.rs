@@ -1,7 +1,8 @@
 //! Passes local reads between the application's threads and the node's: [`LocalReplica`].
 //!
-//! The node core decides what happens to a read (protocol.md §5.13). A caller queues its call here
-//! and wakes the network thread. The thread that executes the read wakes the caller directly.
+//! The node core decides what happens to a read (docs/internals/protocol/services.md#local-reads).
+//! A caller queues its call here and wakes the network thread. The thread that executes the read
+//! wakes the caller directly.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -124,8 +125,8 @@ impl LocalReplica {
         }
     }
 
-    /// Like [`service_metrics`](Self::service_metrics), but blocks the thread. It times out even
-    /// if the network thread hangs, so that a health check behind it can still report that.
+    /// Like [`service_metrics`](Self::service_metrics), but blocks the thread. It times out even if
+    /// the network thread hangs, so that a health check behind it can still report that.
     ///
     /// # Errors
     /// As for [`service_metrics`](Self::service_metrics).
@@ -176,8 +177,8 @@ impl LocalReplica {
         Ok(Pending { replica: self, id })
     }
 
-    /// Connects this handle to a starting node, whose network thread `network` wakes. Requests
-    /// time out after `timeout`.
+    /// Connects this handle to a starting node, whose network thread `network` wakes. Requests time
+    /// out after `timeout`.
     pub(super) fn attach(&self, network: Waker, timeout: Duration) -> Attachment {
         let mut state = self.lock();
         state.network = Some(network);

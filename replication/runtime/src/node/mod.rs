@@ -10,8 +10,8 @@
 //!
 //! # Threads
 //! With one thread, the node executes requests on its network thread. It returns to the network
-//! after 50 µs, or after 500 µs of bundled writes. Within a bundle of writes it notices the time only
-//! when a coarse clock ticks. Under overload both get equal time.
+//! after 50 µs, or after 500 µs of bundled writes. Within a bundle of writes it notices the time
+//! only when a coarse clock ticks. Under overload both get equal time.
 //! With two threads, the second one executes requests and answers clients itself. The network
 //! thread never waits for it, so heartbeats go out however long an operation takes. An idle node
 //! blocks in the kernel until its next timer.

@@ -1,8 +1,8 @@
 //! Tells the application which role its node has, and whether the node is ready.
 //!
 //! A [`RoleWatch`] outlives restarts of the node. Each run has a [`Publisher`], with which the
-//! network thread publishes both. If a reader holds the lock, that thread publishes a new role in its
-//! next loop iteration instead of waiting.
+//! network thread publishes both. If a reader holds the lock, that thread publishes a new role in
+//! its next loop iteration instead of waiting.
 
 use std::collections::BTreeMap;
 use std::future::poll_fn;
@@ -87,7 +87,8 @@ fn wake_all(mut state: MutexGuard<'_, State>) {
     wakers.into_values().for_each(Waker::wake);
 }
 
-/// The network thread's end of a [`RoleWatch`]. Dropping it makes the node a follower that is not ready.
+/// The network thread's end of a [`RoleWatch`]. Dropping it makes the node a follower that is not
+/// ready.
 #[derive(Debug)]
 pub struct Publisher {
     shared: Arc<Shared>,
@@ -99,7 +100,8 @@ pub struct Publisher {
 }
 
 impl Publisher {
-    /// Publishes the node's Raft role, and the time until which it counts as ready (`None` if it is not).
+    /// Publishes the node's Raft role, and the time until which it counts as ready (`None` if it is
+    /// not).
     pub fn publish(&mut self, role: Role, ready_until: Option<Instant>) {
         // Only this thread writes the number, so it needs no atomic addition.
         self.shared.turns.store(self.shared.turns.load(Ordering::Relaxed) + 1, Ordering::Relaxed);
@@ -183,8 +185,8 @@ impl Default for RoleWatch {
 }
 
 impl RoleWatch {
-    /// Creates the publisher for a run whose times come from `clock`, which must be younger than this
-    /// watch. The publisher of the previous run must have been dropped.
+    /// Creates the publisher for a run whose times come from `clock`, which must be younger than
+    /// this watch. The publisher of the previous run must have been dropped.
     pub fn publisher(&self, clock: Clock) -> Publisher {
         Publisher {
             shared: Arc::clone(&self.0),
@@ -245,7 +247,8 @@ impl RoleWatch {
     }
 }
 
-/// The slot in which one task leaves its waker. Dropping it frees the slot, so cancelled waits use no memory.
+/// The slot in which one task leaves its waker. Dropping it frees the slot, so cancelled waits use
+/// no memory.
 #[derive(Debug)]
 struct Waiter {
     shared: Arc<Shared>,

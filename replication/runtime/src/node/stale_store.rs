@@ -1,5 +1,5 @@
 //! The marker file that flags a node's data as damaged, or as stale: reverted to an earlier state
-//! (protocol.md §7.5).
+//! (docs/internals/protocol/restart.md).
 //!
 //! For stale data, the other members have proved that the node had stored more than its data
 //! contains. The file keeps this knowledge over a restart, because the members that know of the

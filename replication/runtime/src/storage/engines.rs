@@ -14,8 +14,8 @@ static INSTALLED: OnceLock<&'static dyn Engines> = OnceLock::new();
 
 /// The databases in which a durable node keeps its manifest and its tables.
 ///
-/// The crate `hovercraft-engines` implements this trait. It is a crate of its own, so that a program
-/// whose nodes are in memory, such as the demo, does not compile any database.
+/// The crate `hovercraft-engines` implements this trait. It is a crate of its own, so that a
+/// program whose nodes are in memory, such as the demo, does not compile any database.
 pub trait Engines: Sync {
     /// See [`FileSystem::open_database`](hovercraft_core::file_system::FileSystem::open_database).
     fn open_database(&self, directory: &Path) -> Result<Arc<dyn Database>, StorageError>;

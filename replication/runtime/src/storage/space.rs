@@ -33,7 +33,8 @@ pub fn check_disk_size(directory: &Path) -> Result<(), DiskTooSmall> {
     }
 }
 
-/// Describes the full disk of a data directory: the missing bytes, and the files that may be deleted.
+/// Describes the full disk of a data directory: the missing bytes, and the files that may be
+/// deleted.
 pub fn describe_full_disk(directory: &Path) -> String {
     let mut text = format!("The data directory is {}.", directory.display());
     if let Some(space) = measure(directory) {

@@ -65,12 +65,12 @@ struct Receiving {
 impl FileSnapshotStore {
     /// Opens the snapshot store in `path`, or creates one. The caller ensures that no other process
     /// uses it. A file with a damaged name, header or trailer is logged and left out, until the
-    /// next snapshot or [`remove_before`](SnapshotStore::remove_before) removes it. Chunks are checked
-    /// only when they are read.
+    /// next snapshot or [`remove_before`](SnapshotStore::remove_before) removes it. Chunks are
+    /// checked only when they are read.
     ///
     /// # Errors
-    /// [`StorageError::Version`] if a newer version has written a snapshot, otherwise the error from
-    /// the operating system.
+    /// [`StorageError::Version`] if a newer version has written a snapshot, otherwise the error
+    /// from the operating system.
     pub fn open(files: &Files, path: &Path, safety: Safety) -> Result<Self, StorageError> {
         Self::open_without(&[TAKING, RECEIVING], files, path, safety)
     }
@@ -142,7 +142,8 @@ impl FileSnapshotStore {
     /// no file, so another process may use the directory meanwhile.
     ///
     /// # Errors
-    /// As for [`open`](Self::open), and [`StorageError::Damaged`] for a file that it would leave out.
+    /// As for [`open`](Self::open), and [`StorageError::Damaged`] for a file that it would leave
+    /// out.
     pub fn inspect(files: &Files, path: &Path) -> Result<Self, StorageError> {
         files.check_trusted(path)?;
         let (directory, names) = match path.file_name().filter(|_| files.kind(path) == Some(Kind::File)) {

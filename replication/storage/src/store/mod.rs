@@ -1,4 +1,4 @@
-//! The store of a durable node (protocol.md §7.5).
+//! The store of a durable node (docs/internals/protocol/restart.md).
 //!
 //! The store is a journal: it contains all batches in the order in which they were written,
 //! including hard states and compactions. So none of them can be ahead of another. Loading the
@@ -16,9 +16,10 @@
 //!
 //! # Segments
 //! The journal consists of segments, and compacted entries are deleted one segment at a time. Each
-//! segment begins with a *summary*, which repeats everything except the records (`contents.rs`). So a
-//! segment can be removed once a safe batch has compacted all entries in it and all earlier segments
-//! are gone. A batch that starts afresh begins a new segment, so that a damaged one can be removed.
+//! segment begins with a *summary*, which repeats everything except the records (`contents.rs`). So
+//! a segment can be removed once a safe batch has compacted all entries in it and all earlier
+//! segments are gone. A batch that starts afresh begins a new segment, so that a damaged one can be
+//! removed.
 //!
 //! A new segment is synced before the manifest includes it. A segment is removed from the manifest
 //! before its file is deleted. So it is damage if a segment in the manifest has no file, or if a
@@ -38,8 +39,9 @@
 //! truncated file.
 //!
 //! A power failure may take the marker, because it is not synced. Until the next start or rest,
-//! damage to the last group then looks like an incomplete write. A start that skips damage syncs the
-//! manifest with every policy, so what it has recovered from a marker does not depend on that marker.
+//! damage to the last group then looks like an incomplete write. A start that skips damage syncs
+//! the manifest with every policy, so what it has recovered from a marker does not depend on that
+//! marker.
 //!
 //! Stores of other versions are refused.
 
@@ -135,8 +137,8 @@ pub struct DiskStorage {
     /// a truncation.
     revised_at: u64,
     index: IndexWriter,
-    /// Lock on the directory. It is the last field, so it is released after the database has closed its
-    /// files.
+    /// Lock on the directory. It is the last field, so it is released after the database has closed
+    /// its files.
     _lock: Box<dyn Debug + Send>,
 }
 
@@ -185,9 +187,9 @@ impl DiskStorage {
         })
     }
 
-    /// Opens and loads the store of `node` in `path`. The first result tells the node's
-    /// startup procedure whether the data is intact, absent, damaged or
-    /// unreadable. The second is the store with its contents, or `None` if there is no store.
+    /// Opens and loads the store of `node` in `path`. The first result tells the node's startup
+    /// procedure whether the data is intact, absent, damaged or unreadable. The second is the store
+    /// with its contents, or `None` if there is no store.
     pub fn find(
         path: &Path,
         group: GroupId,
@@ -372,8 +374,8 @@ impl DiskStorage {
         self.replace_from(self.log().last() + 1);
         self.index.publish(at, &self.contents.stored().log);
         let (is_torn, has_bookmark) = (has_head && is_broken || written > self.next, marked.is_some());
-        // Complete batches must not appear after new ones. Each incomplete one must lose its checksum,
-        // because a torn write of this process may have just the bytes that it lacks.
+        // Complete batches must not appear after new ones. Each incomplete one must lose its
+        // checksum, because a torn write of this process may have just the bytes that it lacks.
         let last_header = cursor
             .last_header()
             .filter(|header| guard!("wal-header-behind-end", *header > at))
@@ -430,12 +432,12 @@ impl DiskStorage {
             opened => opened?,
         };
         if self.safety() == Safety::Synced && !mutated!(LoadedJournalUnsynced) {
-            // The batches of a killed process may be only in the memory of the operating
-            // system, but from now on the node relies on them.
+            // The batches of a killed process may be only in the memory of the operating system,
+            // but from now on the node relies on them.
             cursor.file().sync_all().map_err(io_error)?;
             if is_last {
-                // After a failed sync the system may still show batches that it will never
-                // write. Only the disk shows what is safe. It keeps a page that a range covers in part.
+                // After a failed sync the system may still show batches that it will never write.
+                // Only the disk shows what is safe. It keeps a page that a range covers in part.
                 cursor.file().bypass_cache(0..cursor.file().size().map_err(io_error)?);
             }
         }
@@ -505,7 +507,8 @@ impl DiskStorage {
     fn read_all(&mut self) -> Result<Stored, StorageError> {
         let JournalEnd { salt, at, is_torn, leftover, safe, unregistered, has_bookmark, has_gap } =
             self.read_journal()?;
-        // It may name batches that are lost, and later ones will have their numbers and their places.
+        // It may name batches that are lost, and later ones will have their numbers and their
+        // places.
         if !has_bookmark && self.files().kind(&bookmark_path(&self.path)).is_some() {
             guard!("bookmark-stale");
             remove_file(self.files(), &bookmark_path(&self.path))?;
@@ -514,10 +517,11 @@ impl DiskStorage {
         if self.safe > safe {
             self.register_summary()?;
         }
-        // This comes first. A safety marker at the end is about to be overwritten, and it may be all that
-        // the disk has of a damaged vote. Also, a killed process may have changed the manifest without
-        // syncing it. After a power loss it must not include a segment that is removed below. Without
-        // syncs, only damage is worth it, because the manifest names batches that the disk may lack.
+        // This comes first. A safety marker at the end is about to be overwritten, and it may be
+        // all that the disk has of a damaged vote. Also, a killed process may have changed the
+        // manifest without syncing it. After a power loss it must not include a segment that is
+        // removed below. Without syncs, only damage is worth it, because the manifest names batches
+        // that the disk may lack.
         if has_gap { self.manifest.sync() } else { self.manifest.make_safe() }?;
         guard!("wal-recovery-unsynced", has_gap && self.safety() == Safety::Written);
         self.registered = (self.contents.position().revision, self.safe);
@@ -652,8 +656,9 @@ impl DiskStorage {
         &self.contents.stored().log
     }
 
-    /// Returns the payload of a record that changes nothing. If a recent change, such as a new vote,
-    /// is stored only once in the WAL, the payload is a summary, which gives it a second copy.
+    /// Returns the payload of a record that changes nothing. If a recent change, such as a new
+    /// vote, is stored only once in the WAL, the payload is a summary, which gives it a second
+    /// copy.
     fn mark(&self) -> Payload<'static> {
         if self.summary_due.is_some() { self.contents.summary(false) } else { self.contents.mark() }
     }
@@ -820,7 +825,8 @@ impl DiskStorage {
     /// Compacts the log up to `entry` before the node core runs, and waits until the space is free.
     /// Returns the equivalent batch.
     pub(crate) fn compact_now(&mut self, entry: (LogIndex, Term)) -> Result<Persist, StorageError> {
-        // The batch repeats the last number. With a higher one, a stale store could pass as current.
+        // The batch repeats the last number. With a higher one, a stale store could pass as
+        // current.
         let number = self.contents.stored().number;
         let batch = Persist { number, compacted: Some(entry), first: self.log().last() + 1, ..Persist::default() };
         // After an error, dropping the store must not sync again.

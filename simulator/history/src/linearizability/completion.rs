@@ -16,10 +16,12 @@ pub(super) fn complete<M: Model>(operations: &[&Operation<M::Op, M::Ret>], order
     let listed: BTreeSet<usize> = order.iter().copied().collect();
     let mut omitted: Vec<usize> =
         (0..operations.len()).filter(|index| operations[*index].ret.is_some() && !listed.contains(index)).collect();
-    // An operation can only have to wait for one that was invoked earlier, so one pass suffices at each point.
+    // An operation can only have to wait for one that was invoked earlier, so one pass suffices at
+    // each point.
     omitted.sort_by_key(|&index| operations[index].call);
 
-    // The returns of the operations that are not placed yet. No later invocation may come before them.
+    // The returns of the operations that are not placed yet. No later invocation may come before
+    // them.
     let return_of = |index: usize| (operations[index].ret.unwrap_or(Instant::FAR_FUTURE), index);
     let mut deadlines: BTreeSet<_> = (0..operations.len()).map(return_of).collect();
 

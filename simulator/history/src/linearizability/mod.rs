@@ -2,7 +2,8 @@
 //!
 //! A history is linearizable if every operation can be given one point in time between its
 //! invocation and its reply. Executing the operations one by one in that order must give exactly
-//! the recorded replies (protocol.md §6.8, §6.9).
+//! the recorded replies (docs/internals/protocol/invariants.md#at-most-once,
+//! docs/internals/protocol/invariants.md#consistent-replies).
 //!
 //! A [`Model`] defines what executing an operation means. It is written independently of the system
 //! under test. [`check`] decides the history of any model as a whole. [`kv::check`] first splits
@@ -220,9 +221,9 @@ pub fn check<M: Model>(history: &History<M::Op, M::Ret>, budget: u64) -> Report 
 /// that order proves the history linearizable, no search is needed, however many outcomes are
 /// unknown. Otherwise the order is ignored, and the search decides alone.
 ///
-/// `order` may omit operations that change nothing, such as reads. Omit them rather than guess their
-/// position: one wrong position spoils the proof, and no search can order dozens of concurrent
-/// writes whose replies are lost. For a counter, that is the subset sum problem.
+/// `order` may omit operations that change nothing, such as reads. Omit them rather than guess
+/// their position: one wrong position spoils the proof, and no search can order dozens of
+/// concurrent writes whose replies are lost. For a counter, that is the subset sum problem.
 pub fn check_in_order<M: Model>(history: &History<M::Op, M::Ret>, order: &[Ticket], budget: u64) -> Report {
     let operations: Vec<_> = history.operations().collect();
     let order = completion::complete::<M>(&operations, &history.places(order));

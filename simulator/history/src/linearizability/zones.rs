@@ -1,5 +1,5 @@
-//! Finds contradictions that need no search: a reply from a state that no operation can have
-//! caused yet, or from a state that was already gone.
+//! Finds contradictions that need no search: a reply from a state that no operation can have caused
+//! yet, or from a state that was already gone.
 //!
 //! After Gibbons & Korach ("Testing shared memories", 1997): if only one operation leads to a
 //! state, the system is in that state during one uninterrupted interval. The operation that led to

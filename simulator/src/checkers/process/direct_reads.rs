@@ -1,5 +1,5 @@
-//! Checks the rules for direct reads (protocol.md §5.8), from the messages that a process sends and
-//! receives.
+//! Checks the rules for direct reads (docs/internals/protocol/normal-case.md#direct-reads), from
+//! the messages that a process sends and receives.
 //!
 //! A broken rule gives a stale reply only if the leader is deposed at just the wrong moment, so the
 //! history of the clients would hardly ever show it.
@@ -103,8 +103,8 @@ impl DirectReads {
     /// Checks a message that the node sends.
     ///
     /// # Errors
-    /// The node releases a read index that is too low or has no quorum, or confirms a term although its
-    /// store is stale.
+    /// The node releases a read index that is too low or has no quorum, or confirms a term although
+    /// its store is stale.
     pub fn sends(&mut self, now: Instant, node: &Node, envelope: &Envelope, message: &Message) -> Result {
         match message {
             Message::ReadAck(ack) => {
@@ -112,7 +112,7 @@ impl DirectReads {
                     self.sent
                         .get_or_insert_with(query.number, || SentQuery { at: now, needs_entry: query.needs_entry });
                 }
-                let rule = "a process with a stale store confirms no term (protocol.md §5.8)";
+                let rule = "a process with a stale store confirms no term (docs/internals/protocol/normal-case.md#direct-reads)";
                 require(node.stale_store().is_none(), node, rule, || format!("sends {ack:?}"))
             }
             Message::ReadRound(message) if envelope.term == self.led.term => {
@@ -130,9 +130,9 @@ impl DirectReads {
         let query = self.received.get(&(self.led.term, reply.node, reply.process, reply.query));
         let sends = || format!("answers {query:?} with {reply:?}; confirmed are {:?}", self.led.confirmations);
 
-        let rule = "a read index is at least the leader's last index (protocol.md §5.8)";
+        let rule = "a read index is at least the leader's last index (docs/internals/protocol/normal-case.md#direct-reads)";
         require(query.is_some_and(|query| reply.index >= query.index), node, rule, sends)?;
-        let rule = "a read index needs a quorum that confirms the term after its query (protocol.md §5.8)";
+        let rule = "a read index needs a quorum that confirms the term after its query (docs/internals/protocol/normal-case.md#direct-reads)";
         require(query.is_some_and(|query| self.led.has_quorum(node, query.from, query.round)), node, rule, sends)
     }
 
@@ -202,7 +202,7 @@ impl DirectReads {
                         && (query.needs_entry || read.leader_time.is_some())
                 };
                 let is_allowed = self.led.allows(read, self.dispatched) || self.grants.iter().rev().any(allows);
-                let rule = "a direct read needs a confirmed read index from after its arrival (protocol.md §5.8)";
+                let rule = "a direct read needs a confirmed read index from after its arrival (docs/internals/protocol/normal-case.md#direct-reads)";
                 return require(is_allowed, node, rule, || {
                     format!(
                         "executes one from {:?} after entry {}; its last read index is {:?}, and it was confirmed as \

@@ -1,6 +1,6 @@
-//! A leader continues log time from the last heartbeat, by its own monotonic clock (protocol.md
-//! §3.3). A time that is too late ends sessions and leases early. One that is too early extends
-//! them.
+//! A leader continues log time from the last heartbeat, by its own monotonic clock
+//! (docs/internals/protocol/sessions.md). A time that is too late ends sessions and leases early.
+//! One that is too early extends them.
 
 use std::time::Duration;
 
@@ -88,7 +88,7 @@ impl LeaderTime {
 
     fn states(&self, now: Instant, node: &Node, time: Instant) -> Result {
         let expected = self.elected.map_or(time, |elected| elected.time + now.since(elected.at));
-        let rule = "log time continues from the last heartbeat, after at most 1 s without a leader (protocol.md §3.3)";
+        let rule = "log time continues from the last heartbeat, after at most 1 s without a leader (docs/internals/protocol/sessions.md)";
         require(time == expected, node, rule, || format!("states {time:?} in place of {expected:?}"))
     }
 }

@@ -96,11 +96,11 @@ impl ProcessCheckers {
         let (before, commit) = (ignored(node), node.consensus().commit());
         deliver(node);
         self.observe(now, node)?;
-        // Votes and their replies name a committed entry with its term, which holds in any term.
-        // A PeerHelloAck has no term, and may permit an early commit.
+        // Votes and their replies name a committed entry with its term, which holds in any term. A
+        // PeerHelloAck has no term, and may permit an early commit.
         let is_timeless = matches!(message, Message::Vote(_) | Message::VoteReply(_) | Message::PeerHelloAck(_));
         let may_commit = is_timeless || envelope.term == node.consensus().term();
-        let rule = "a message of another term commits nothing (protocol.md §6.6)";
+        let rule = "a message of another term commits nothing (docs/internals/protocol/invariants.md#notices-commit-only-verified-entries)";
         require(may_commit || node.consensus().commit() == commit, node, rule, || format!("follows {message:?}"))?;
         self.reads.received(node, envelope, message);
         let is_of_member = envelope.from != node.me() && envelope.from.node() != NodeId::NONE;

@@ -1,5 +1,7 @@
 //! A leader proposes an entry only if the acknowledgements that it has received permit that
-//! (protocol.md §5.3, §7.6, §7.9, §7.11).
+//! (docs/internals/protocol/normal-case.md#order-and-replier,
+//! docs/internals/protocol/membership.md#membership, docs/internals/protocol/divergence.md#panics,
+//! docs/internals/protocol/upgrades.md#rolling-upgrade).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -85,7 +87,7 @@ impl Proposals {
         match entry.kind {
             EntryKind::TermStart => Ok(()),
             EntryKind::Membership => {
-                let rule = "a membership needs a quorum of its voters that the leader hears (protocol.md §7.6)";
+                let rule = "a membership needs a quorum of its voters that the leader hears (docs/internals/protocol/membership.md#membership)";
                 require(members.is_quorum(is_heard), node, rule, proposes)
             }
             EntryKind::Settings => {
@@ -95,12 +97,12 @@ impl Proposals {
             _ => {
                 // The votes for the leader count as long as acknowledgements do.
                 let is_new = now.since(self.elected) <= self.election_timeout;
-                let rule = "a leader that hears no quorum orders nothing (protocol.md §7.7)";
+                let rule = "a leader that hears no quorum orders nothing (docs/internals/protocol/elections.md#partition-pause-asymmetric-loss)";
                 require(is_new || members.is_quorum(is_heard), node, rule, proposes)?;
                 let is_fresh =
                     |id| self.followers.get(&id).is_some_and(|it| now.since(it.heard) <= self.replier_timeout);
                 let is_eligible = |id: MemberId| id.node() == entry.replier && is_fresh(id);
-                let rule = "the replier is the leader, or a voter that it has lately heard (protocol.md §5.3)";
+                let rule = "the replier is the leader, or a voter that it has lately heard (docs/internals/protocol/normal-case.md#order-and-replier)";
                 require(entry.replier == me.node() || members.incoming().any(is_eligible), node, rule, proposes)
             }
         }
@@ -127,7 +129,7 @@ impl Proposals {
                 !before.is_upgrade_held && members.awaited.is_empty() && members.members.keys().copied().all(agrees)
             }
         };
-        let rule = "the version rises when all members have lately stated the new program (protocol.md §7.11)";
+        let rule = "the version rises when all members have lately stated the new program (docs/internals/protocol/upgrades.md#rolling-upgrade)";
         require(is_permitted && new.0 >= old.0 && new.1 >= old.1, node, rule, || {
             format!("changes {old:?} to {new:?} at index {index} and {now:?}, and has heard {:?}", self.followers)
         })
@@ -141,7 +143,7 @@ impl Proposals {
         };
         let applied = |id| if id == node.me() { Some(node.applied()) } else { Some(self.followers.get(&id)?.applied) };
         let is_open = members.members.keys().all(|id| applied(*id).is_some_and(|applied| applied < skipped));
-        let rule = "an entry is skipped only if each member reports that it has not executed it (protocol.md §7.9)";
+        let rule = "an entry is skipped only if each member reports that it has not executed it (docs/internals/protocol/divergence.md#panics)";
         require(is_open, node, rule, || format!("skips entry {skipped}, and has heard {:?}", self.followers))
     }
 }

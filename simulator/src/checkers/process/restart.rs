@@ -1,6 +1,7 @@
-//! Checks the restrictions on a restarted process (protocol.md §7.5, §7.13). It must not vote
-//! before the members have had time to check its data. It must not use its state before the replay
-//! of its log has reproduced the stored hashes.
+//! Checks the restrictions on a restarted process (docs/internals/protocol/restart.md,
+//! docs/internals/protocol/divergence.md#replicas-that-differ). It must not vote before the members
+//! have had time to check its data. It must not use its state before the replay of its log has
+//! reproduced the stored hashes.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -16,11 +17,11 @@ use super::rule::require;
 use crate::checkers::violation::Result;
 
 const FIRST_VOTE: &str =
-    "a restarted node votes after all PeerHelloAcks, or an election timeout later (protocol.md §7.5)";
+    "a restarted node votes after all PeerHelloAcks, or an election timeout later (docs/internals/protocol/restart.md)";
 const PEER_HELLO_ACK: &str =
-    "a follower counts without its leader only after that leader's PeerHelloAck (protocol.md §7.5)";
+    "a follower counts without its leader only after that leader's PeerHelloAck (docs/internals/protocol/restart.md)";
 const SILENCE: &str =
-    "a node is silent about its state until its replay has given the stored hashes (protocol.md §7.13)";
+    "a node is silent about its state until its replay has given the stored hashes (docs/internals/protocol/divergence.md#replicas-that-differ)";
 
 /// Checks that one restarted process does not vote, commit or use its state too early.
 #[derive(Debug)]
@@ -146,12 +147,12 @@ impl Restart {
                 self.precedes_admission = !is_admission;
 
                 let is_answered = committed.entry.replier == node.me().node() && !committed.replayed;
-                let rule = "an incarnation answers no request from before its admission (protocol.md §7.5)";
+                let rule = "an incarnation answers no request from before its admission (docs/internals/protocol/restart.md)";
                 return require(!is_answered, node, rule, || format!("answers {committed:?}"));
             }
             Work::Apply(committed) => {
                 let is_old = self.loaded.is_some_and(|(last, _)| committed.index <= last);
-                let rule = "a node answers no request from before its restart (protocol.md §7.5)";
+                let rule = "a node answers no request from before its restart (docs/internals/protocol/restart.md)";
                 return require(!is_old || committed.replayed, node, rule, || format!("answers {committed:?}"));
             }
             Work::Install(info) => {

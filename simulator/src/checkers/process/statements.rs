@@ -1,5 +1,6 @@
 //! Checks that a message states only what its sender really has, and that the sender is entitled to
-//! send it (protocol.md §4, §5, §7.5). The receiver cannot check either.
+//! send it (docs/internals/protocol/messages.md, docs/internals/protocol/normal-case.md,
+//! docs/internals/protocol/restart.md). The receiver cannot check either.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -12,9 +13,9 @@ use super::rule::require;
 use crate::checkers::recent::Recent;
 use crate::checkers::violation::Result;
 
-const TRUE: &str = "a message states only what its sender has (protocol.md §4)";
-const PASSIVE: &str = "a node with damaged or old data promises nothing (protocol.md §7.5)";
-const STORED: &str = "a message names the last batch with a promise that is safe (protocol.md §7.5)";
+const TRUE: &str = "a message states only what its sender has (docs/internals/protocol/messages.md)";
+const PASSIVE: &str = "a node with damaged or old data promises nothing (docs/internals/protocol/restart.md)";
+const STORED: &str = "a message names the last batch with a promise that is safe (docs/internals/protocol/restart.md)";
 
 /// Number of requests for votes that are remembered. A vote waits for at most 256 others.
 const CANDIDATES_MAX: usize = 4096;
@@ -75,7 +76,7 @@ impl Statements {
             self.journal.truncate(batch.first);
         } else if !batch.is_repair && !batch.records.is_empty() {
             let (found, own) = (self.journal.term_at(before), node.consensus().log().term_at(before));
-            let rule = "the batches of a node repeat each change of its log (protocol.md §7.5)";
+            let rule = "the batches of a node repeat each change of its log (docs/internals/protocol/restart.md)";
             require(own.is_none() || found == own, node, rule, || format!("stores {found:?} at index {before}"))?;
             self.journal.put(batch.first, batch.records.iter().map(|record| record.term));
         }
@@ -116,7 +117,7 @@ impl Statements {
             && node.consensus().leader().is_some()
             && has_role(node.membership())
             && has_role(node.committed_membership());
-        let rule = "only a sound member with a leader is ready (protocol.md §7.6)";
+        let rule = "only a sound member with a leader is ready (docs/internals/protocol/membership.md#membership)";
         require(serves || node.ready_until().is_none(), node, rule, || "is ready".to_owned())
     }
 
@@ -140,7 +141,7 @@ impl Statements {
                 | Message::Behind(_)
                 | Message::Arm(_)
         );
-        let rule = "only the leader of a term sends its entries and notices (protocol.md §4)";
+        let rule = "only the leader of a term sends its entries and notices (docs/internals/protocol/messages.md)";
         require(!is_of_leader || self.led.contains(&term), node, rule, sends)?;
         let is_promise = match message {
             Message::Vote(vote) => !vote.pre,
@@ -154,13 +155,13 @@ impl Statements {
             && !reply.pre
             && !reply.reject
         {
-            let rule = "a node votes only for a log that is at least as new as its own (protocol.md §6.1)";
+            let rule = "a node votes only for a log that is at least as new as its own (docs/internals/protocol/invariants.md#rafts-guarantees)";
             require(self.candidates.contains(&(term, candidate)), node, rule, || format!("votes for {candidate}"))?;
         }
         let (log, is_present) = (raft.log(), term == raft.term());
         if matches!(message, Message::Append(append) if append.arm != 0) && is_present {
             let is_changing = raft.membership().is_joint() || log.membership_since() > raft.commit();
-            require(!is_changing, node, "no Append is armed during a membership change (protocol.md §6.7)", sends)?;
+            require(!is_changing, node, "no Append is armed during a membership change (docs/internals/protocol/invariants.md#the-aggregator-only-repeats)", sends)?;
         }
         let is_committed = |index, term| index <= raft.commit() && log.term_at(index).is_none_or(|own| own == term);
         let is_true = match message {
@@ -199,7 +200,7 @@ impl Statements {
             (Message::PeerHelloAck(peer_hello_ack), Destination::Peer { node: to, .. }) => {
                 let is_stored =
                     stored.peers.iter().any(|peer| peer.member.node() == to && peer.process == peer_hello_ack.process);
-                let rule = "a node stores the start of a process before it accepts it (protocol.md §7.5)";
+                let rule = "a node stores the start of a process before it accepts it (docs/internals/protocol/restart.md)";
                 require(is_stored, node, rule, || {
                     format!("sends {to} {peer_hello_ack:?}, and has stored {:?}", stored.peers)
                 })

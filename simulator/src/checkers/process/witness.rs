@@ -1,6 +1,6 @@
 //! Checks that a node acts as a witness: it remembers the last write batch that each other member
-//! has reported (protocol.md §7.5). It must store those reports, and accept no process whose data
-//! lacks a reported batch. It must also report its own last batch to the others.
+//! has reported (docs/internals/protocol/restart.md). It must store those reports, and accept no
+//! process whose data lacks a reported batch. It must also report its own last batch to the others.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -68,7 +68,7 @@ impl Witness {
             _ => false,
         });
         let is_same = *self.boot_ids.entry(member).or_insert(boot_id) == boot_id;
-        let rule = "a witness accepts no process that has forgotten a promise (protocol.md §7.5)";
+        let rule = "a witness accepts no process that has forgotten a promise (docs/internals/protocol/restart.md)";
         require(is_same && has_data, node, rule, || format!("knows {known:?}, and accepts {envelope:?}"))?;
         if known.is_none_or(|known| known.process != process || known.stored < stored) {
             PeerStorage::update(&mut self.heard, &[PeerStorage { member, process, stored }]);
@@ -101,14 +101,15 @@ impl Witness {
         self.round.1 = now + self.round.0;
         let (heard, promised) = std::mem::replace(&mut self.due[0], (self.heard.clone(), promised));
         self.due.rotate_left(1);
-        let rule = "members learn and store within 300 ms how much a node has stored (protocol.md §7.5)";
+        let rule = "members learn and store within 300 ms how much a node has stored (docs/internals/protocol/restart.md)";
         let is_written = |news: &&PeerStorage| {
             let written = self.written.iter().find(|written| written.member == news.member);
             news.stored == 0 || written.is_some_and(|it| it.process != news.process || it.stored >= news.stored)
         };
         let lost = heard.iter().find(|news| node.membership().get(news.member).is_some() && !is_written(news));
         require(lost.is_none(), node, rule, || format!("has not stored {lost:?}"))?;
-        // A leader's heartbeats tell the members, and an earlier leader begins to tell in this round.
+        // A leader's heartbeats tell the members, and an earlier leader begins to tell in this
+        // round.
         let may_be_silent = node.counters().elections_won > 0 || node.consensus().term() == 0;
         require(may_be_silent || self.told >= promised, node, rule, || format!("has not told of batch {promised}"))
     }

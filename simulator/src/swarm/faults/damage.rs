@@ -1,5 +1,5 @@
 //! Flips bits on disks, and restores lost data that no member of the cluster can supply
-//! (protocol.md §7.5).
+//! (docs/internals/protocol/restart.md).
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -38,10 +38,10 @@ pub(super) fn flip_bit(world: &mut World, id: u16, rng: &mut SmallRng) -> Option
     }
 }
 
-/// Restores the lost data of each damaged node and restarts it, if no member can send that data.
-/// It does so only while there is no leader. The protocol would otherwise
-/// wait for ever. Nodes in `affected` have lasting faults and do not count as senders, although a
-/// majority may need one of them.
+/// Restores the lost data of each damaged node and restarts it, if no member can send that data. It
+/// does so only while there is no leader. The protocol would otherwise wait for ever. Nodes in
+/// `affected` have lasting faults and do not count as senders, although a majority may need one of
+/// them.
 pub(crate) fn return_lost_data(world: &mut World, affected: &BTreeSet<u16>) {
     let waiting = |id: &u16| world.leader().is_none() && is_lost(world, *id, affected);
     for id in world.running().into_iter().filter(waiting).collect::<Vec<_>>() {

@@ -104,8 +104,8 @@ enum FaultChange {
     Pause(FaultId, u16),
     /// Lets the clients cross the partition of this fault, and makes them send a burst.
     FreeClients(FaultId),
-    /// Reconnects the nodes of this fault, but not the clients, once only a snapshot can replace the
-    /// tail. It repeats every tick until then.
+    /// Reconnects the nodes of this fault, but not the clients, once only a snapshot can replace
+    /// the tail. It repeats every tick until then.
     ReplaceTail(FaultId, Tail),
     End(FaultId),
 }
@@ -161,7 +161,8 @@ impl Injector {
         &self.operator.affected
     }
 
-    /// Describes the next membership change, backup, upgrade or repair that is not finished, if any.
+    /// Describes the next membership change, backup, upgrade or repair that is not finished, if
+    /// any.
     pub(crate) fn unfinished(&self, world: &World) -> Option<String> {
         self.traps
             .unfinished()
@@ -409,7 +410,8 @@ impl Injector {
             }
             FaultKind::Tail => {
                 let mut pairs = around_leader_and_clients(world, rng);
-                // This follower stores the tail and pauses. Its socket then has entries of both leaders.
+                // This follower stores the tail and pauses. Its socket then has entries of both
+                // leaders.
                 let follower = rng.random_range(1..=world.hosts());
                 if options.cluster.nodes > 3 && world.leader() != Some(follower) && rng.random() {
                     pairs.retain(|(from, to)| ![*from, *to].contains(&Party::Node(follower)));

@@ -1,5 +1,5 @@
-//! A client whose valid key permits only reads, and which attempts more than that (protocol.md
-//! §3.5).
+//! A client whose valid key permits only reads, and which attempts more than that
+//! (docs/internals/protocol/keys.md).
 //!
 //! It writes, uses the sessions of other clients, and sends admin commands. An operator revokes its
 //! key now and then, and undoes the revocation. The checkers of entries see whether any attempt

@@ -1,7 +1,7 @@
 //! Lets hours and days pass, so that leases, sessions and timers of realistic length expire.
 //!
-//! Simulating every heartbeat of a day would take minutes. In a *leap*, all clocks of the world jump
-//! ahead together instead, as if every machine had been suspended.
+//! Simulating every heartbeat of a day would take minutes. In a *leap*, all clocks of the world
+//! jump ahead together instead, as if every machine had been suspended.
 
 use std::time::Duration;
 
@@ -13,7 +13,8 @@ use rand::seq::IndexedRandom;
 use crate::World;
 use crate::swarm::timing::HEAL_BOUND;
 
-/// A leap that does not aim at a timer takes this long, doubled up to `DOUBLINGS` times: about 6 days.
+/// A leap that does not aim at a timer takes this long, doubled up to `DOUBLINGS` times: about 6
+/// days.
 const SHORTEST: Duration = Duration::from_secs(60);
 const DOUBLINGS: u32 = 13;
 
@@ -54,7 +55,8 @@ pub(crate) fn fire_remaining_timers(world: &mut World) {
             let applier = world.leader().and_then(|leader| world.applier(leader));
             applier.is_some_and(|applier| applier.sessions().time() >= due || applier.timers().is_empty())
         };
-        // An election during the leap limits the log time that passes. The next leap makes up for it.
+        // An election during the leap limits the log time that passes. The next leap makes up for
+        // it.
         world.run_until(HEAL_BOUND / 20, has_fired);
     }
 }

@@ -1,5 +1,5 @@
 //! A second complete cluster, with the same group number, node ids and multicast addresses. Neither
-//! cluster may notice the other one (protocol.md §3.4).
+//! cluster may notice the other one (docs/internals/protocol/clusters.md#cluster-id).
 
 use std::time::Duration;
 

@@ -26,8 +26,8 @@ impl PathFaults {
             FaultKind::Nat => {
                 // Clients without a session come first. They cannot retransmit.
                 let client = options.clients.plain + rng.random_range(0..options.clients.with_sessions);
-                // Replies to requests through a gateway do not pass a symmetric NAT (protocol.md
-                // §7.16).
+                // Replies to requests through a gateway do not pass a symmetric NAT
+                // (docs/internals/protocol/networks.md#clients-behind-nat).
                 let strictest = if options.frontend.gateway.is_some() { Nat::Cone } else { Nat::Symmetric };
                 world.network_mut().set_nat(client, [None, Some(Nat::Cone), Some(strictest)][rng.random_range(0..3)]);
             }

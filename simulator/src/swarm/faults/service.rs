@@ -1,8 +1,10 @@
 //! Faults of the service, and the operator who deals with them.
 //!
-//! - A write panics on every replica. The operator skips its entry (protocol.md §7.9).
+//! - A write panics on every replica. The operator skips its entry
+//!   (docs/internals/protocol/divergence.md#panics).
 //! - The state of one replica is damaged. The replicas must find that, and repair it. If snapshots
-//!   have spread the damage to half of them, the operator chooses the leader's state (§7.13).
+//!   have spread the damage to half of them, the operator chooses the leader's state
+//!   (docs/internals/protocol/divergence.md#replicas-that-differ).
 
 use std::collections::BTreeSet;
 

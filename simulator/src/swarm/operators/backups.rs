@@ -1,8 +1,8 @@
 //! Backups with the real command, while the cluster has faults and changes its members.
 //!
-//! A backup of the leader must have every write that was acknowledged before the command began. Every
-//! backup must hold the state that the replicas had at its index. A backup that fails is repeated,
-//! and must succeed after the faults.
+//! A backup of the leader must have every write that was acknowledged before the command began.
+//! Every backup must hold the state that the replicas had at its index. A backup that fails is
+//! repeated, and must succeed after the faults.
 
 use hovercraft_admin::operator::{BackupError, Copied, OperatorError};
 use hovercraft_core::snapshot::{MemorySnapshotStore, SnapshotStore as _};

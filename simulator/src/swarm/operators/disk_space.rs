@@ -1,4 +1,5 @@
-//! The supervisor and the operator of nodes whose disks another process fills (protocol.md §7.19).
+//! The supervisor and the operator of nodes whose disks another process fills
+//! (docs/internals/protocol/snapshots.md#disk-space).
 //!
 //! The operator frees space only where a node asks for it. While the fault model promises progress,
 //! it does not even do that until the clients are served (docs/reference/fault-model.md).

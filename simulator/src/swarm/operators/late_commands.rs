@@ -1,4 +1,5 @@
-//! Commands of an operator that arrive after the cluster has moved on (protocol.md §7.10).
+//! Commands of an operator that arrive after the cluster has moved on
+//! (docs/internals/protocol/membership.md#clients-and-a-group-that-changes).
 //!
 //! Each is composed for the state that a node reports, and then withheld across elections, restarts
 //! and recoveries. It is delivered when it would do harm, and must have no effect.

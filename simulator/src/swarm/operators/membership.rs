@@ -1,5 +1,5 @@
-//! An operator that adds, removes and replaces nodes while other faults happen (protocol.md §7.5,
-//! §7.6).
+//! An operator that adds, removes and replaces nodes while other faults happen
+//! (docs/internals/protocol/restart.md, docs/internals/protocol/membership.md#membership).
 //!
 //! It does one task at a time. Its [`Terminal`] runs the real commands, which find the leader,
 //! retry and wait. A command that reports success must have taken effect.
@@ -57,8 +57,8 @@ pub struct Operator {
     joining: Option<u16>,
     /// The options with which nodes start.
     launch: Launch,
-    /// Nodes that a command may still add or remove, each with the time by which all datagrams of that
-    /// command have arrived. Until then, even a command that has failed may take effect.
+    /// Nodes that a command may still add or remove, each with the time by which all datagrams of
+    /// that command have arrived. Until then, even a command that has failed may take effect.
     commanded: BTreeMap<u16, Instant>,
     /// Number of machines that have failed for good.
     deaths: usize,
@@ -285,8 +285,8 @@ impl Operator {
                 }
             }
             Task::RollsBack { id, member } if world.host(id).member() == Some(member) => {
-                // The next start lets the group replace the copy. The node would make it by itself, but
-                // logs an error if it hears no leader for long.
+                // The next start lets the group replace the copy. The node would make it by itself,
+                // but logs an error if it hears no leader for long.
                 if !world.host(id).is_starting() && world.node(id).is_none_or(|node| node.stale_store().is_some()) {
                     world.node_mut(id).kill();
                     world.node_mut(id).start_with(self.launch);
@@ -622,8 +622,8 @@ fn clients_find(world: &World, members: &Membership, lives: impl Fn(u16) -> bool
     })
 }
 
-/// Returns whether a host has the old program although some log has the new version. Its process
-/// is about to stop.
+/// Returns whether a host has the old program although some log has the new version. Its process is
+/// about to stop.
 pub(super) fn is_outdated(world: &World, id: u16) -> bool {
     let version = world.programs()[world.host(id).program()].versions().version();
     (1..=world.hosts()).filter_map(|other| world.node(other)).any(|node| node.service_version() > version)

@@ -1,4 +1,5 @@
-//! Simulated operators, who change members, programs and settings and take backups during the faults.
+//! Simulated operators, who change members, programs and settings and take backups during the
+//! faults.
 
 pub mod archives;
 pub mod backups;

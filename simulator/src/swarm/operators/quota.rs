@@ -1,4 +1,5 @@
-//! An operator who moves the quota around the size of the tables during faults (protocol.md §7.20).
+//! An operator who moves the quota around the size of the tables during faults
+//! (docs/internals/protocol/upgrades.md#quota).
 
 use std::time::Duration;
 

@@ -190,8 +190,8 @@ impl Recipe {
         self.step = Step::Stops { id, until: world.now() + RESIGNS_FOR };
     }
 
-    /// Checks that a quorum is left when node `id` stops, and returns how it starts again. Otherwise
-    /// reports a violation, and returns `None`.
+    /// Checks that a quorum is left when node `id` stops, and returns how it starts again.
+    /// Otherwise reports a violation, and returns `None`.
     pub(super) fn check_stop(
         &self,
         world: &mut World,

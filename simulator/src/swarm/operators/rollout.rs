@@ -1,4 +1,5 @@
-//! A rolling upgrade while other faults happen (protocol.md §7.11).
+//! A rolling upgrade while other faults happen
+//! (docs/internals/protocol/upgrades.md#rolling-upgrade).
 //!
 //! The cluster begins with the old program. Its nodes get the new one in random order, and some are
 //! downgraded again. A durable node restarts from its disk, and a node without a disk is replaced.

@@ -1,4 +1,5 @@
-//! An operator who changes the settings of the cluster while faults happen (protocol.md §7.12).
+//! An operator who changes the settings of the cluster while faults happen
+//! (docs/internals/protocol/upgrades.md#settings).
 //!
 //! A command that the leader accepts must change exactly its own setting. The operator also gives
 //! commands that the leader must refuse.

@@ -1,4 +1,4 @@
-//! The options of the runs whose clients send bundles (protocol.md §3.8).
+//! The options of the runs whose clients send bundles (docs/internals/protocol/bundles.md).
 
 use std::fmt;
 use std::time::Duration;

@@ -16,7 +16,8 @@ pub struct DiskOptions {
     pub storage: StorageConfig,
     /// Whether durable nodes crash between any two changes of their files, or within a write.
     pub file_crashes: bool,
-    /// Whether durable nodes fall behind, and crash while they store the snapshot that they receive.
+    /// Whether durable nodes fall behind, and crash while they store the snapshot that they
+    /// receive.
     pub install_crashes: bool,
     /// Whether all durable nodes lose power at once.
     pub blackouts: bool,

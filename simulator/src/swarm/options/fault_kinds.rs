@@ -150,9 +150,10 @@ fault_kinds! {
     /// No node can reach any other node, for longer than the expiry time of short sessions.
     Outage { name: "outage", every: 3, lasts: 4 },
     /// The leader is cut off together with all clients. Their burst of requests gives its log a
-    /// long uncommitted tail that diverges from the next leader's. In every other fault, the clients
-    /// then move to that leader, whose snapshot may replace the tail. If the nodes are durable and
-    /// keep few entries in memory, the clients stay, so that the snapshot ends within the tail.
+    /// long uncommitted tail that diverges from the next leader's. In every other fault, the
+    /// clients then move to that leader, whose snapshot may replace the tail. If the nodes are
+    /// durable and keep few entries in memory, the clients stay, so that the snapshot ends within
+    /// the tail.
     Tail { name: "tail", every: 4, lasts: 2 },
     /// A machine with durability `os` (no syncs) loses power, and with it writes that it had
     /// acknowledged.

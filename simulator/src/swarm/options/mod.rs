@@ -208,8 +208,8 @@ impl Options {
         }
     }
 
-    /// Shortens the log in runs whose faults should meet snapshot transfers. `has_disks` is what the
-    /// seed has generated, so that the result does not depend on the mode.
+    /// Shortens the log in runs whose faults should meet snapshot transfers. `has_disks` is what
+    /// the seed has generated, so that the result does not depend on the mode.
     fn favour_snapshots(&mut self, draw: Draw, has_disks: bool) {
         let has_service_faults = self.panics() || self.damages_state();
         if self.network.stragglers && !has_service_faults && draw.chance("late snapshots", 0.4) {
@@ -270,9 +270,9 @@ impl Options {
         self.cluster.cluster_ids = false;
         self.disks.speed = None;
         self.operator.leave_out_changes();
-        // Each copy of a request opens a session here (protocol.md §3.3). A client sends one,
-        // and a gateway up to two. The later sessions must not evict the one that the client
-        // uses.
+        // Each copy of a request opens a session here (docs/internals/protocol/sessions.md). A
+        // client sends one, and a gateway up to two. The later sessions must not evict the one that
+        // the client uses.
         self.sessions.count_max = self.sessions.count_max.max(3);
     }
 
@@ -287,9 +287,11 @@ impl Options {
         config.node.sessionless_clients = !self.names_cluster();
         config.client.needs_cluster = self.names_cluster();
         // With the policy `Fixed`, every copy of a read is a direct one. But only an entry can
-        // refuse a read that the version in force does not know (protocol.md §3.3).
+        // refuse a read that the version in force does not know
+        // (docs/internals/protocol/sessions.md).
         let hides_refusals = self.clients.policy == Some(Policy::Fixed) && self.upgrades();
-        // With `LoadBalanced`, durable followers ignore every copy of a read, even if their leader is deaf.
+        // With `LoadBalanced`, durable followers ignore every copy of a read, even if their leader
+        // is deaf.
         let needs_leader = self.clients.policy == Some(Policy::LoadBalanced) && self.disks.is_durable();
         config.client.policy = self.clients.policy.filter(|_| !self.has_frontend() && !hides_refusals && !needs_leader);
 

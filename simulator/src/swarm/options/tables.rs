@@ -1,4 +1,4 @@
-//! The options of the runs whose service has a table (protocol.md §7.18).
+//! The options of the runs whose service has a table (docs/internals/protocol/snapshots.md#tables).
 //!
 //! The reference for each durable replica is a copy with its table in memory
 //! ([`Restored`](crate::checkers::restored::Restored)).

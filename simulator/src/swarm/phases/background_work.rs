@@ -1,5 +1,6 @@
 //! Work that a recovered cluster must do without any request: it fires timers, and delivers
-//! messages (protocol.md §5.9, §5.10).
+//! messages (docs/internals/protocol/services.md#timers,
+//! docs/internals/protocol/services.md#events).
 
 use std::time::Duration;
 
@@ -31,7 +32,8 @@ pub(super) fn finish(options: &Options, world: &mut World, workload: &mut Worklo
             (end, left) = (world.now() + HEAL_BOUND, lacked);
         }
         let mut appliers = (1..=world.hosts()).filter_map(|id| world.applier(id));
-        // An earlier timer or the end of a session may cancel the timer. No entry then reaches its time.
+        // An earlier timer or the end of a session may cancel the timer. No entry then reaches its
+        // time.
         let next = world.applier(world.leader().unwrap_or(node)).map(|applier| applier.timers().next());
         let timer = timer.filter(|at| next.is_none_or(|next| next.is_some_and(|next| next <= *at)));
         let timer = timer.filter(|at| appliers.all(|applier| applier.sessions().time() < *at));

@@ -1,8 +1,9 @@
 //! The traffic that a cluster without faults may cause.
 //!
 //! A [`Meter`] counts what all processes send, and compares it with a budget. The budget follows
-//! from the normal case of the protocol (protocol.md §5): so much for each heartbeat, for each log
-//! entry and for each operation. A multicast counts once, as on the link of its sender.
+//! from the normal case of the protocol (docs/internals/protocol/normal-case.md): so much for each
+//! heartbeat, for each log entry and for each operation. A multicast counts once, as on the link of
+//! its sender.
 
 use std::ops::{Add, Mul};
 use std::time::Duration;
@@ -142,7 +143,8 @@ impl Meter {
         let (time, sent) = (world.now().since(self.since), self.sent(world));
         let entries = last_index(world).saturating_sub(self.last);
         let messages = messages(world).saturating_sub(self.messages);
-        // Most measurements see few of the possible hashes. Their price must not hide other traffic.
+        // Most measurements see few of the possible hashes. Their price must not hide other
+        // traffic.
         let (_, hashes) = self.kinds(world).find(|(kind, _)| *kind == "state_hash").expect("`Traffic` has this kind");
         let hashes = prices.message(0) * prices.hashes_max(time, entries).min(hashes as f64);
         let log = prices.entry() * entries as f64 + hashes;
@@ -251,7 +253,8 @@ impl Prices {
         let (all, living) =
             members.map_or((running.len(), 0), |all| (all.len(), all.filter(|member| lives(*member)).count()));
         let (members, living, running) = (all as f64, living as f64, running.len() as f64);
-        // A leader sends copies to each follower that does not answer its multicast (§7.15).
+        // A leader sends copies to each follower that does not answer its multicast
+        // (docs/internals/protocol/networks.md#networks-without-multicast).
         let copies = if is_impaired { members - 1.0 } else { members - living };
         let frontends = count(config.gateway.is_some() || config.router.is_some());
         // A client adds copies until each node has answered its probe, if it is remote or has lost
@@ -332,9 +335,12 @@ impl Prices {
             return 0.0;
         }
         // A node sends each new hash at once. It hashes after the first entry of each period of log
-        // time, and after the last entry before a pause (§7.13). That one may precede the start.
+        // time, and after the last entry before a pause
+        // (docs/internals/protocol/divergence.md#replicas-that-differ). That one may precede the
+        // start.
         let new = (2.0 * firings(time, ANNOUNCED_EVERY) + 1.0).min(entries as f64 + 1.0);
-        // With an empty hash, a follower tells the group that it has stored more (§7.5).
+        // With an empty hash, a follower tells the group that it has stored more
+        // (docs/internals/protocol/restart.md).
         let stored = firings(time, self.timing.election_min());
         self.running * (new * (self.members - 1.0) + stored * self.to_group)
     }
@@ -355,9 +361,10 @@ impl Prices {
         self.message(request) * (self.to_nodes + replicas) + (self.message(reply) + questions) * self.answers
     }
 
-    /// Returns the extra traffic of an operation whose request only one node has received (§7.1).
-    /// It covers the ForwardIds message, and a search for the body in which each other node may ask
-    /// all its peers. The client may retransmit the request meanwhile.
+    /// Returns the extra traffic of an operation whose request only one node has received
+    /// (docs/internals/protocol/loss.md#missing-body). It covers the ForwardIds message, and a
+    /// search for the body in which each other node may ask all its peers. The client may
+    /// retransmit the request meanwhile.
     fn forward_ids(&self, lengths: Lengths) -> Cost {
         let others = self.members - 1.0;
         let search = self.message(0) * 2.0 * others + self.message(lengths.0);

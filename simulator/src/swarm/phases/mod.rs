@@ -217,7 +217,8 @@ fn recover(
     let is_slow = options.schedule.lasting == Some(LastingFault::Deaf) && world.config().gateway.is_some();
     let bound = if is_slow { HEAL_BOUND * 3 } else { HEAL_BOUND };
     let (end, helps_from) = (world.now() + bound, world.now() + damage::HELP_AFTER);
-    // A router may list a worker only because of a dead process, whose farewell is still on its way.
+    // A router may list a worker only because of a dead process, whose farewell is still on its
+    // way.
     let looks_from = if options.router().is_some() { world.now() + STRAGGLERS_ARRIVED } else { world.now() };
     let (mut waits_for, mut steady) = (None, StableLeader::default());
     while goes_on(world, workload, watch) {

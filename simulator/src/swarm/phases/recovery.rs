@@ -17,7 +17,7 @@ const WAIT_MAX: Duration = Duration::from_millis(400);
 
 /// Maximum number of ticks that a request may wait at a stable leader, if that is longer than
 /// `WAIT_MAX`. A leader that has lost its quorum orders nothing and sends no heartbeats. It resigns
-/// after at most 120 ticks (protocol.md §7.7).
+/// after at most 120 ticks (docs/internals/protocol/elections.md#partition-pause-asymmetric-loss).
 const WAIT_TICKS_MAX: u32 = 125;
 
 /// The current leader, and the time since which it has been stable and has executed its whole log.
@@ -31,8 +31,8 @@ impl StableLeader {
     /// Returns a description of a request that waits too long at a stable leader.
     ///
     /// A leader must order all waiting requests, including those from before its election
-    /// (protocol.md §7.3), unless it waits for a majority or a replier. The clients'
-    /// retransmissions would hide a failure to do so.
+    /// (docs/internals/protocol/elections.md#leader-dies), unless it waits for a majority or a
+    /// replier. The clients' retransmissions would hide a failure to do so.
     pub(super) fn overdue_request(&mut self, world: &World, tick: Duration) -> Option<String> {
         let leader = world.leader()?;
         let node = world.node(leader)?;
@@ -101,7 +101,7 @@ pub(super) fn unfinished(options: &Options, world: &World, workload: &Workload, 
                 continue;
             }
             // A node that has never learned its cluster believes no stranger that it was removed
-            // (protocol.md §3.4).
+            // (docs/internals/protocol/clusters.md#cluster-id).
             let mut known = node.membership().members.iter();
             if !node.cluster().is_complete()
                 && !known.any(|(id, was)| {

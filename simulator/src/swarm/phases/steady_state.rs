@@ -3,8 +3,9 @@
 //!
 //! Clients hide many mistakes, because they send their requests again. So the network loses all
 //! retransmissions now: each operation must be answered because of its first copy. Then the leader
-//! dies in the middle of some operations, and the others must finish them too (protocol.md §7.3).
-//! Only after one of the [`setbacks`] may an operation need retransmissions.
+//! dies in the middle of some operations, and the others must finish them too
+//! (docs/internals/protocol/elections.md#leader-dies). Only after one of the [`setbacks`] may an
+//! operation need retransmissions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -66,8 +67,8 @@ pub(super) fn meet_again(options: &Options, world: &mut World, workload: &mut Wo
     for client in options.without_sessions()..world.clients().count() {
         let is_sent = steady_state.workload.probe(world, client, Class::Write).map_err(|error| error.to_string())?;
         if is_sent && options.network.nats && options.frontend.gateway.is_some() {
-            // Only after a timeout does a client open its new NAT to all nodes (protocol.md
-            // §7.16).
+            // Only after a timeout does a client open its new NAT to all nodes
+            // (docs/internals/protocol/networks.md#clients-behind-nat).
             let rule = world.network_mut().lose_when(move |flight| flight.to == Party::Client(client));
             let before = world.client(client).counters().timeouts;
             world.run_until(FOUND_WITHIN, |world| world.client(client).counters().timeouts > before);
@@ -109,7 +110,7 @@ impl<'a> SteadyStateCheck<'a> {
         world.run_for(world.last_arrival().since(world.now()) + REST);
         if let Some(gateway) = &self.options.frontend.gateway {
             // A new gateway refuses the FEEDBACK of a node with a wrong clock until that node has
-            // announced itself (protocol.md §3.5).
+            // announced itself (docs/internals/protocol/keys.md).
             if self.options.security.seals && self.options.security.protector_clocks {
                 world.run_for(ANNOUNCED_EVERY);
             }
@@ -274,8 +275,9 @@ impl<'a> SteadyStateCheck<'a> {
                 Some(Outcome::Expired) => {
                     has_waited_for_dead_node = lists_dead_node && world.client(client).counters().timeouts > timeouts;
                 }
-                // After several jumps of the clocks, FEEDBACK may count only from the node's next salt on.
-                // Until then its credits return at their deadline (protocol.md §3.5).
+                // After several jumps of the clocks, FEEDBACK may count only from the node's next
+                // salt on. Until then its credits return at their deadline
+                // (docs/internals/protocol/keys.md).
                 Some(Outcome::NotExecuted(NotExecuted::Dropped))
                     if self.options.security.protector_clocks && refused_feedback(world) > self.refused_before =>
                 {
@@ -407,7 +409,7 @@ fn lose_retransmissions(world: &mut World) -> u64 {
 /// - A replier (the node chosen to reply) needs a snapshot, and so never executes its entries.
 /// - A lasting fault causes a leader transfer, which drops old requests.
 /// - A packet protector refuses a sender that has not proved itself yet, and the sender's protector
-///   does not always retransmit the packet (protocol.md §3.5).
+///   does not always retransmit the packet (docs/internals/protocol/keys.md).
 /// - A client's packet protector with a small window mistakes a reply for a replay, because a burst
 ///   of service messages has overtaken it.
 fn setbacks(world: &World, is_healthy: bool) -> Vec<u64> {
@@ -495,7 +497,8 @@ fn elections(world: &World) -> Vec<u64> {
     (1..=world.hosts()).map(|id| world.node(id).map_or(0, count)).collect()
 }
 
-/// Waits until `cluster can-stop` would let the leader stop. It must, because the others are healthy.
+/// Waits until `cluster can-stop` would let the leader stop. It must, because the others are
+/// healthy.
 fn await_permission(world: &mut World) -> Result {
     let end = world.now() + FOUND_WITHIN;
     while let Some(leader) = world.leader().and_then(|id| world.node(id)) {

@@ -1,8 +1,8 @@
 //! Situations that the runs of a swarm should reach now and then. A swarm that never reaches one of
 //! them proves nothing about it.
 
-/// Names of the situations. Each comes with the counter of [`Report::tally`](crate::swarm::Report::tally)
-/// that says how often a run reached it.
+/// Names of the situations. Each comes with the counter of
+/// [`Report::tally`](crate::swarm::Report::tally) that says how often a run reached it.
 pub const STATES: &[(&str, &str)] = &[
     ("elections won", "elections_won"),
     ("role or term changes", "role_changes"),

@@ -247,8 +247,8 @@ impl Executed {
         false
     }
 
-    /// Records that the write `call` has panicked on purpose. Discards the earlier calls for the same
-    /// entry, because they take no effect.
+    /// Records that the write `call` has panicked on purpose. Discards the earlier calls for the
+    /// same entry, because they take no effect.
     pub(super) fn halted(&mut self, call: &Call) {
         if let Action::Write(request) = &call.action {
             self.refused.insert(request.clone());
@@ -311,8 +311,8 @@ impl Executed {
         }
     }
 
-    /// Returns whether a replica has answered `request` by its idempotency key with `answer`.
-    /// A reply must be the one that an execution of the request has produced.
+    /// Returns whether a replica has answered `request` by its idempotency key with `answer`. A
+    /// reply must be the one that an execution of the request has produced.
     pub(crate) fn has_repeated(&self, request: &Bytes, answer: &CallResult) -> bool {
         let was_produced = |index| self.answers(index, request).any(|(_, original)| original == answer);
         let is_original = matches!(answer, CallResult::Error(_)) || self.indices(request).any(was_produced);

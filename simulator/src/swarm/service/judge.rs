@@ -64,8 +64,8 @@ pub(crate) fn judge(options: &Options, plan: &Arc<Plan>, logs: &Logs, operations
         return Verdict::Clean;
     }
     // A worker without a log executes copies that the network has made, and every node executes
-    // copies of sessionless reads. The parts of two long replies may then be mixed, unless
-    // the client has a key and therefore gets a digest.
+    // copies of sessionless reads. The parts of two long replies may then be mixed, unless the
+    // client has a key and therefore gets a digest.
     let executes_copies = options.cluster.mode == Mode::Unreplicated && options.network.links.duplicate > 0.0;
     let is_long =
         |operation: &Operation| matches!(&operation.end, Some((_, Outcome::Ok(reply))) if reply.len() > UNMIXED_MAX);

@@ -103,9 +103,9 @@ impl Observed {
         self.made.get_mut().push(Made { call, done, next_timer, has_partitions, expiry: None });
     }
 
-    /// Checks that a `Service` refuses only requests that the active version cannot decode, or
-    /// that reuse an idempotency key. If such a request is a write, it must also be ordered as a
-    /// write, so that the refusal is cached as its reply.
+    /// Checks that a `Service` refuses only requests that the active version cannot decode, or that
+    /// reuse an idempotency key. If such a request is a write, it must also be ordered as a write,
+    /// so that the refusal is cached as its reply.
     fn check_refusal(&self, log: &Log, call: &Call, done: &Done) {
         let in_force = || self.plan.build_of(call.context.version());
         let is_wrong = match (&done.answer, &call.action) {

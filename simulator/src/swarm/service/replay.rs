@@ -92,7 +92,8 @@ impl<'a> ServiceCopy<'a> {
         let (from, by) = (Some(self.me), self.plan.replica(0, age));
         let mut copy =
             Self::restored(self.plan, age, &state).map_err(|error| Finding::Unrestorable { from, by, error })?;
-        // Unlike the snapshot of a node, `state` has all rows in one layout, which changes their size.
+        // Unlike the snapshot of a node, `state` has all rows in one layout, which changes their
+        // size.
         if self.machine.tables(true).is_some() {
             copy_state(&*self.machine, &mut *copy.machine).map_err(|error| Finding::Unrestorable {
                 from,

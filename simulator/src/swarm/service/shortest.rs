@@ -81,7 +81,8 @@ impl Trial<'_> {
             let at = call.context;
             let context = QueryContext::at(at.index()).with_time(at.now()).with_version(at.version());
             let context = context.with_clock(at.clock()).with_timeline(at.timeline());
-            // Callbacks take the tokens between those of the recorded calls, as they did in the cluster.
+            // Callbacks take the tokens between those of the recorded calls, as they did in the
+            // cluster.
             let mut callback = |action| {
                 token += 1;
                 Call { action, context: context.with_token(token).with_seed(at.seed() ^ token), reply_max: 0 }

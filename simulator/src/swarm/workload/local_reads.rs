@@ -1,4 +1,5 @@
-//! An application that reads the replicas of its nodes during the faults (protocol.md §5.13).
+//! An application that reads the replicas of its nodes during the faults
+//! (docs/internals/protocol/services.md#local-reads).
 
 use std::time::Duration;
 
@@ -32,8 +33,8 @@ impl LocalReader {
         rng.random_bool(SHARE).then_some(Self { rng })
     }
 
-    /// Sometimes repeats one of the clients' reads on a random node. This runs whenever a client has
-    /// received a reply, so the client's position is often ahead of that node.
+    /// Sometimes repeats one of the clients' reads on a random node. This runs whenever a client
+    /// has received a reply, so the client's position is often ahead of that node.
     pub(super) fn act(&mut self, world: &mut World, plan: &Plan, operations: &[Operation]) {
         if !self.rng.random_ratio(1, 4) {
             return;

@@ -1,5 +1,6 @@
-//! Compares what the service has done in each session with what its client has seen (protocol.md
-//! §5.10, §5.11). This works for any service.
+//! Compares what the service has done in each session with what its client has seen
+//! (docs/internals/protocol/services.md#events,
+//! docs/internals/protocol/services.md#session-updates). This works for any service.
 //!
 //! - A session is opened once, writes only while it is open, and ends once.
 //! - Its application takes the messages once and in order, and misses only those that exceed a
@@ -8,7 +9,8 @@
 //! - The service learns of its end, and takes it for closed only if the client has closed it.
 //! - The service never sees an anonymous session.
 //! - Log time and the time of day never decrease, and tokens rise.
-//! - Each write has an index and a seed of its own, also in a bundle (§3.8).
+//! - Each write has an index and a seed of its own, also in a bundle
+//!   (docs/internals/protocol/bundles.md).
 
 use std::collections::BTreeMap;
 use std::ops::Bound;

@@ -73,8 +73,8 @@ impl ClientHost {
         }
     }
 
-    /// Replaces the endpoint by that of an operator's new process, whose configuration lists `nodes`.
-    /// Returns the former endpoint.
+    /// Replaces the endpoint by that of an operator's new process, whose configuration lists
+    /// `nodes`. Returns the former endpoint.
     pub(super) fn replace_process(
         &mut self,
         nodes: Vec<(NodeId, Address)>,

@@ -20,8 +20,8 @@ use crate::world::datagram::Datagram;
 
 /// A handle that changes the network of a world, or sends datagrams into it.
 ///
-/// It dereferences to the [`Transit`], which has the rules for [losing](Transit::lose_when) selected
-/// datagrams.
+/// It dereferences to the [`Transit`], which has the rules for [losing](Transit::lose_when)
+/// selected datagrams.
 pub struct NetworkMut<'a> {
     fabric: &'a mut Fabric,
     cx: &'a mut Context,
@@ -53,8 +53,8 @@ impl<'a> NetworkMut<'a> {
         }
     }
 
-    /// Reverts [`block`](Self::block), [`isolate`](Self::isolate), [`lose_when`](Transit::lose_when)
-    /// and [`impersonate`](Self::impersonate).
+    /// Reverts [`block`](Self::block), [`isolate`](Self::isolate),
+    /// [`lose_when`](Transit::lose_when) and [`impersonate`](Self::impersonate).
     pub fn heal(&mut self) {
         self.fabric.transit_mut().heal();
         self.fabric.set_imposter(None);

@@ -1,6 +1,7 @@
 //! Invalid messages from the addresses of nodes and aggregators: copies of real messages with one
-//! field that protocol.md §4 forbids, and messages that make no sense at present. Every receiver
-//! must refuse them without changing its state. A node must also count most kinds as refused.
+//! field that docs/internals/protocol/messages.md forbids, and messages that make no sense at
+//! present. Every receiver must refuse them without changing its state. A node must also count most
+//! kinds as refused.
 
 use std::net::Ipv4Addr;
 

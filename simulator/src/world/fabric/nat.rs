@@ -1,4 +1,4 @@
-//! Clients behind NAT (protocol.md §7.16).
+//! Clients behind NAT (docs/internals/protocol/networks.md#clients-behind-nat).
 
 use std::collections::BTreeSet;
 

@@ -1,5 +1,5 @@
 //! Addresses outside a world: those that tests use as raw clients, and those of another world whose
-//! cluster uses the same multicast addresses (protocol.md §3.4).
+//! cluster uses the same multicast addresses (docs/internals/protocol/clusters.md#cluster-id).
 //!
 //! All worlds number their hosts in 10.0.0.0/8. Each sees those of the other one in 11.0.0.0/8.
 

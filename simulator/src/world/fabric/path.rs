@@ -23,8 +23,8 @@ use crate::world::context::Context;
 use crate::world::datagram::Datagram;
 use crate::world::time::event_queue::ScheduledEvent;
 
-/// Carries the datagrams of all processes. Each is encrypted, copied for the receivers of its group,
-/// translated by a NAT, and passed to the [`Transit`], which schedules its arrival.
+/// Carries the datagrams of all processes. Each is encrypted, copied for the receivers of its
+/// group, translated by a NAT, and passed to the [`Transit`], which schedules its arrival.
 pub(crate) struct Fabric {
     transit: Transit,
     /// The addresses at which the hosts of nodes can be reached at present.

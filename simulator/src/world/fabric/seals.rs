@@ -1,5 +1,5 @@
 //! The protectors of all processes in a world with seals, and the key files of their machines
-//! (protocol.md §3.5).
+//! (docs/internals/protocol/keys.md).
 //!
 //! Each process has the real [`PacketProtector`], configured as in a real cluster. A node has one
 //! for its network thread, and in half of its processes another one for its apply thread. Clients

@@ -89,7 +89,8 @@ impl Transit {
         &self.traffic
     }
 
-    /// Returns a hash of everything that was delivered, with its time. Equal runs have equal hashes.
+    /// Returns a hash of everything that was delivered, with its time. Equal runs have equal
+    /// hashes.
     pub fn trace(&self) -> u64 {
         self.trace
     }
@@ -242,7 +243,8 @@ impl Transit {
             .record(now, EventKind::Datagram { id, from, to, what, len: packet.len(), fate: Fate::Overflowed(now) });
     }
 
-    /// Counts a datagram of the party `from` that is handed to its receiver, and adds it to the trace.
+    /// Counts a datagram of the party `from` that is handed to its receiver, and adds it to the
+    /// trace.
     pub(super) fn count_delivery(&mut self, now: Instant, from: Party, datagram: &Datagram) {
         let (words, rest) = datagram.wire().as_chunks::<8>();
         let head = mix(mix(self.trace, now.as_nanos()), datagram.address.word());

@@ -49,7 +49,8 @@ impl Backlog {
         *self = Self { generation: self.generation + 1, ..Self::default() };
     }
 
-    /// Returns whether a datagram that arrives now need not wait for a pause or for other datagrams.
+    /// Returns whether a datagram that arrives now need not wait for a pause or for other
+    /// datagrams.
     pub(super) fn is_idle(&self) -> bool {
         !self.is_paused && self.sockets.is_empty()
     }

@@ -1,5 +1,5 @@
 //! Detection of process exits. When a process ends, its operating system closes its connections,
-//! and the other nodes notice (protocol.md §7.3).
+//! and the other nodes notice (docs/internals/protocol/elections.md#leader-dies).
 //!
 //! A node usually learns of it soon, but sometimes late or never. A connection may also break while
 //! both processes live.

@@ -174,8 +174,8 @@ impl<'a> NodeMut<'a> {
         self.cx.checkers_of(self.id).exempt_state(NodeId(self.id));
     }
 
-    /// Starts a local read that waits for the position `after`, for at most `timeout`. Returns `None`
-    /// if the node does not run or is paused. The result comes from
+    /// Starts a local read that waits for the position `after`, for at most `timeout`. Returns
+    /// `None` if the node does not run or is paused. The result comes from
     /// [`Host::take_local_replies`](super::host::Host::take_local_replies).
     pub fn read_locally(&mut self, query: LocalQuery, after: Position, timeout: Duration) -> Option<LocalReadId> {
         let host = &mut self.nodes[self.id];
@@ -192,7 +192,8 @@ impl<'a> NodeMut<'a> {
         Some(id)
     }
 
-    // Commands of an operator (protocol.md §7.5, §7.6).
+    // Commands of an operator (docs/internals/protocol/restart.md,
+    // docs/internals/protocol/membership.md#membership).
 
     /// Calls the node with the time of its clock, and executes its outputs. Returns `None` if the
     /// node does not run.
@@ -225,8 +226,8 @@ impl<'a> NodeMut<'a> {
         self.call(|node, _| node.store_last_hash()).unwrap_or(true)
     }
 
-    /// Makes the node accept its leader's state when the replicas have diverged, as `hovercraft
-    /// cluster accept-state` does.
+    /// Makes the node accept its leader's state when the replicas have diverged, as
+    /// `hovercraft cluster accept-state` does.
     pub fn accept_state_of_leader(&mut self) {
         if self.nodes[self.id].node().is_some_and(|node| node.disputed_at().is_some()) {
             self.cx.checkers_of(self.id).defers(NodeId(self.id));
@@ -239,13 +240,13 @@ impl<'a> NodeMut<'a> {
         self.call(|node, _| node.take_snapshot()).unwrap_or(false)
     }
 
-    /// Tells a running node that the clocks are right although they have jumped, as `hovercraft
-    /// cluster accept-time` does.
+    /// Tells a running node that the clocks are right although they have jumped, as
+    /// `hovercraft cluster accept-time` does.
     pub fn accept_time(&mut self) {
         self.call(Node::accept_time);
     }
 
-    // Addresses (protocol.md §7.14).
+    // Addresses (docs/internals/protocol/networks.md#members-that-move).
 
     /// Gives the host another address. Datagrams to the old one are lost. The node learns its new
     /// address, as from the operating system.
@@ -295,7 +296,8 @@ impl<'a> NodeMut<'a> {
         }
     }
 
-    /// Hands a datagram to the node if that takes no time. Otherwise the datagram waits in its socket.
+    /// Hands a datagram to the node if that takes no time. Otherwise the datagram waits in its
+    /// socket.
     fn read_or_queue(&mut self, datagram: Datagram) {
         let NetworkConfig { processing, socket_max, .. } = *self.fabric.transit().config();
         let now = self.cx.now();
@@ -364,7 +366,8 @@ impl<'a> NodeMut<'a> {
         }
     }
 
-    /// Handles the closed connection between `member` and the process number `process` of this host.
+    /// Handles the closed connection between `member` and the process number `process` of this
+    /// host.
     pub(crate) fn handle_exit(&mut self, process: u64, member: MemberId, boot_id: u64) {
         let is_cut = self.fabric.transit().is_blocked(Party::Node(member.node().0), Party::Node(self.id));
         let host = &mut self.nodes[self.id];

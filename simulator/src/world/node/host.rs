@@ -143,12 +143,13 @@ pub struct HostSettings {
     /// configuration](crate::NetworkConfig::processing) applies.
     pub processing: Option<Duration>,
     /// Further processor time for each datagram that the node receives or sends in a
-    /// [batch](WorldConfig::read_at_once). The node does nothing else until the end of its next batch.
+    /// [batch](WorldConfig::read_at_once). The node does nothing else until the end of its next
+    /// batch.
     pub datagram_time: Duration,
     /// Time that the service needs for each request, on a thread of its own. Later work waits.
     pub service_time: Duration,
-    /// Time after which the node learns that its service has executed an entry, as with a service on
-    /// another thread.
+    /// Time after which the node learns that its service has executed an entry, as with a service
+    /// on another thread.
     pub service_delay: Duration,
     /// Offset of the host's wall clock from the true time of day, in nanoseconds.
     pub time_of_day_error: i64,
@@ -235,8 +236,8 @@ impl Host {
         self.traces.identity()
     }
 
-    /// Returns whether the node was first started as the only voter of its group. If it restarts with
-    /// that membership, it elects itself without asking other nodes.
+    /// Returns whether the node was first started as the only voter of its group. If it restarts
+    /// with that membership, it elects itself without asking other nodes.
     pub fn began_alone(&self) -> bool {
         self.identity.as_ref().is_some_and(|(me, first)| first.voters().eq([*me]))
     }
@@ -292,8 +293,8 @@ impl Host {
         &mut self.settings
     }
 
-    /// Kills the node in the middle of its work: after `outputs` further outputs of its core. A real
-    /// process can die between any two outputs.
+    /// Kills the node in the middle of its work: after `outputs` further outputs of its core. A
+    /// real process can die between any two outputs.
     pub fn crash_after(&mut self, outputs: u32) {
         self.crash_after = self.process.is_some().then_some(outputs);
     }
@@ -552,7 +553,8 @@ impl Host {
         if let Some(store) = self.volume.snapshot_store().store() {
             applier = applier.with_store(Arc::clone(store));
         }
-        // Without the earlier log, only the leader knows how far reads have come, and it may be deposed.
+        // Without the earlier log, only the leader knows how far reads have come, and it may be
+        // deposed.
         let has_earlier_log = remembers && world.node.mode != Mode::Unreplicated;
         let local_reads = LocalReads::new(if has_earlier_log { self.read_locally } else { Position::default() });
         let process = Process::new(node, applier, copies, checkers, local_reads, self.settings.may_halt);
@@ -595,7 +597,8 @@ impl Host {
     pub(super) fn receive(&mut self, now: Instant, arrived: Instant, datagram: &Datagram) -> checkers::Result {
         let is_own = datagram.from == self.addresses().peers;
         let Some(process) = &mut self.process else { return Ok(()) };
-        // A real socket need not deliver the sender's own multicast, so it does not count as received.
+        // A real socket need not deliver the sender's own multicast, so it does not count as
+        // received.
         self.packets.received += u64::from(!is_own);
         let local = self.timer.local(now);
         process.receive(local, local - now.since(arrived), datagram)
@@ -677,7 +680,8 @@ impl Host {
         drained.end = self.take_outputs(now, checkers, &mut drained);
         drained.sends.sort_by_key(|output| !output.is_urgent());
         if drained.found.is_ok() && checkers.are_on() {
-            // A node that crashes or stops in the middle of its work may leave its queues unsettled.
+            // A node that crashes or stops in the middle of its work may leave its queues
+            // unsettled.
             let is_settled = matches!(drained.end, End::Waits(_)) && !self.is_busy();
             drained.found = self
                 .check_state(is_settled, checkers)
@@ -698,8 +702,8 @@ impl Host {
         }
         drained.judge(process.observe(now));
         rested.unwrap_or_else(|error| process.node_mut().handle_storage_error(error));
-        // A busy processor acts only at the end of its batch. Otherwise each request that the service
-        // finishes would cause an Append at no cost.
+        // A busy processor acts only at the end of its batch. Otherwise each request that the
+        // service finishes would cause an Append at no cost.
         if is_busy {
             process.serve(now, self.volume.snapshot_store(), checkers, drained);
             process.end_batch(now, drained);
@@ -801,7 +805,8 @@ impl Host {
                 continue;
             }
             let parsed = message(packet);
-            // Other messages may be fragmented. A malformed acknowledgement would pass for packet loss.
+            // Other messages may be fragmented. A malformed acknowledgement would pass for packet
+            // loss.
             assert!(parsed.is_some() || what != "append_ack", "n{} sends a malformed acknowledgement", self.id);
             if let Some((envelope, message)) = parsed {
                 checkers.sent(node, *to, &envelope, &message)?;

@@ -139,7 +139,8 @@ impl<'a> Launcher<'a> {
         let host = &mut self.nodes[self.id];
         let starter = host.take_starter()?;
         let what = match decision {
-            // A world has one cluster at a time. A real node would wait until its operator empties it.
+            // A world has one cluster at a time. A real node would wait until its operator empties
+            // it.
             Ok(startup) if !startup.is_stored && self.cx.lineage.has_ended(startup.identity.cluster) => {
                 host.replace_disk(&self.cx.config);
                 "has joined a cluster that has ended"

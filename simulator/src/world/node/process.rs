@@ -258,7 +258,8 @@ impl Process {
             // The reason for a failure is checked again before any read is executed.
             Output::LocalReadFailed { .. } => true,
             Output::Apply(work) => matches!(work, Work::Probe { .. } | Work::Snapshot(_)),
-            // A report of the applier moves entries out of the memory, which a leader then reads ahead.
+            // A report of the applier moves entries out of the memory, which a leader then reads
+            // ahead.
             Output::SnapshotStore(SnapshotStoreWork::ReadJournal { .. }) => self.has_evicted,
             Output::SnapshotStore(work) => matches!(work, SnapshotStoreWork::Export),
             Output::Persist(batch) => {
@@ -423,7 +424,8 @@ impl Process {
         None
     }
 
-    /// Checks the results of the local reads that the applier has just executed, and tells the node.
+    /// Checks the results of the local reads that the applier has just executed, and tells the
+    /// node.
     fn finish_local_reads(&mut self, now: Instant, drained: &mut Drained) {
         let replies: Vec<LocalReply> = self.applier.take_local_replies().collect();
         for reply in replies {
@@ -580,7 +582,8 @@ impl Process {
         self.node.handle_storage_error(error);
     }
 
-    /// Returns whether the applier has executed entries or direct reads of which the node does not know yet.
+    /// Returns whether the applier has executed entries or direct reads of which the node does not
+    /// know yet.
     pub(super) fn owes_report(&self) -> bool {
         self.applier.applied() > self.node.applied() || self.applier.executed_reads().is_some()
     }

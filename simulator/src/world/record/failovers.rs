@@ -20,8 +20,8 @@ impl Failovers {
         &self.ended
     }
 
-    /// Records the exit of a leader. `commit` is the highest commit index of any node. A failover that
-    /// is in progress continues.
+    /// Records the exit of a leader. `commit` is the highest commit index of any node. A failover
+    /// that is in progress continues.
     pub(crate) fn leader_ended(&mut self, now: Instant, commit: LogIndex) {
         self.since.get_or_insert((now, commit));
     }

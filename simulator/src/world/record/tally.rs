@@ -57,8 +57,8 @@ const RARE_COUNTERS: [&str; 12] = [
 /// Names of the counters of upgrades.
 const PROGRAM_COUNTERS: [&str; 2] = ["programs_replaced", "programs_refused"];
 
-/// The world's own counters, such as that of replaced programs, plus the summed counters of the nodes
-/// and aggregators that have ended.
+/// The world's own counters, such as that of replaced programs, plus the summed counters of the
+/// nodes and aggregators that have ended.
 #[derive(Debug)]
 pub struct Tally {
     totals: CounterTotals,

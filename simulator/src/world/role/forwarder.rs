@@ -35,8 +35,8 @@ pub(super) struct Handled {
 }
 
 impl Forwarder {
-    /// Creates the router or the gateway of a world, if it has one. A gateway begins with `nodes`, and
-    /// must learn of later ones from them.
+    /// Creates the router or the gateway of a world, if it has one. A gateway begins with `nodes`,
+    /// and must learn of later ones from them.
     pub(super) fn new(world: &WorldConfig, nodes: &[Address], rng: &mut SmallRng) -> Option<Self> {
         if let Some(config) = world.router.clone() {
             let permitted = Some((1..=world.hosts()).map(request_address).collect());

@@ -1,9 +1,9 @@
-//! The drive of a durable node: a simulated file system with the node's real files, and the record of
-//! what they must contain.
+//! The drive of a durable node: a simulated file system with the node's real files, and the record
+//! of what they must contain.
 //!
-//! A mistake in the order of writes and syncs loses data only if the power fails at the wrong moment.
-//! So a drive does not wait for that. Now and then it *audits* the files: it cuts the power of a copy,
-//! and loads that copy.
+//! A mistake in the order of writes and syncs loses data only if the power fails at the wrong
+//! moment. So a drive does not wait for that. Now and then it *audits* the files: it cuts the power
+//! of a copy, and loads that copy.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -61,7 +61,8 @@ pub struct StorageConfig {
     /// Size at which a segment of the journal is full, in bytes.
     pub segment_bytes: u64,
     /// Whether the durability is `sync`. Otherwise it is `os`, and the end of a process loses
-    /// nothing; but see [`Volume::copy_after_power_loss`](crate::world::Volume::copy_after_power_loss).
+    /// nothing; but see
+    /// [`Volume::copy_after_power_loss`](crate::world::Volume::copy_after_power_loss).
     pub syncs: bool,
     /// Whether a full disk still takes writes to the existing pages of a file.
     pub overwrites_in_place: bool,
@@ -325,7 +326,8 @@ impl Drive {
 
     /// Applies the present capacity of a small disk to its file system, and returns the free space.
     ///
-    /// The store also asks the file system between two measurements, so this must follow every change.
+    /// The store also asks the file system between two measurements, so this must follow every
+    /// change.
     fn resize(&mut self, node: Option<&Node>, used: u64) -> DiskSpace {
         let usable = self.small.usable(node, used);
         if self.config.is_small {
@@ -433,7 +435,8 @@ impl Drive {
         has_flips()
     }
 
-    /// Flips a bit in the batch of an entry, mostly a late one, or anywhere in a segment or a snapshot.
+    /// Flips a bit in the batch of an entry, mostly a late one, or anywhere in a segment or a
+    /// snapshot.
     fn rot(&mut self) {
         let (files, log) = (self.disk.files(), &self.stored().log);
         let (base, last) = (log.base().0, log.last());
@@ -602,7 +605,8 @@ impl Drive {
         Ok((mounted, crashes))
     }
 
-    /// Runs [`space::free_at_start`]. Like the last attempt to [mount](Self::mount), it meets no fault.
+    /// Runs [`space::free_at_start`]. Like the last attempt to [mount](Self::mount), it meets no
+    /// fault.
     pub(super) fn free_at_start(
         &mut self,
         store: &mut DiskStorage,
@@ -614,7 +618,8 @@ impl Drive {
         if let Some(batch) = space::free_at_start(store, snapshots, tables, stored)? {
             self.acknowledged.written(vec![batch]);
             self.acknowledged.synced();
-            // The batch has no number of its own, so the checker could not tell whether a power loss took it.
+            // The batch has no number of its own, so the checker could not tell whether a power
+            // loss took it.
             if !self.config.syncs {
                 self.write_back();
             }
@@ -705,10 +710,10 @@ impl Drive {
         (result, checked.map_err(|what| format!("if it crashes after {changes} changes of this sync, {what}")))
     }
 
-    /// Checks that a flipped bit near a record, or an unreadable page near the last one, would change
-    /// neither term and vote, nor the log, nor that record. In half of the audits the power fails
-    /// first. That may destroy the safety marker after the last group of batches, and the store then
-    /// treats that group as an incomplete write.
+    /// Checks that a flipped bit near a record, or an unreadable page near the last one, would
+    /// change neither term and vote, nor the log, nor that record. In half of the audits the power
+    /// fails first. That may destroy the safety marker after the last group of batches, and the
+    /// store then treats that group as an incomplete write.
     ///
     /// # Errors
     /// A description of what would be lost or changed.
@@ -844,7 +849,8 @@ impl Drive {
         let open = |owner| Store::open(table_files(&files, &directory, &ReadFault::default()), owner).ok();
         let found = found.and_then(|(identity, ..)| open(identity.boot_id)?.checkpoint());
         let is_set_aside = self.disk.files().kind(&directory.join(tables::DAMAGED)).is_some();
-        // The copy has no flipped bits, so it may show a newer checkpoint that the node could not read.
+        // The copy has no flipped bits, so it may show a newer checkpoint that the node could not
+        // read.
         let is_newer = |found: &SnapshotInfo| self.was_damaged && found.index > info.index;
         let is_same = |found: &SnapshotInfo| (found.index, found.term) == (info.index, info.term);
         let is_there = found.is_some_and(|(found, _)| is_same(&found) || is_newer(&found)) || is_set_aside;

@@ -1,4 +1,5 @@
-//! A disk with no more space than the documentation demands (protocol.md §7.19).
+//! A disk with no more space than the documentation demands
+//! (docs/internals/protocol/snapshots.md#disk-space).
 
 use std::time::Duration;
 

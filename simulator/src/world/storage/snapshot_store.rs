@@ -1,7 +1,7 @@
 //! The snapshot thread of a node. It runs the real snapshot store, and adds only time.
 //!
-//! It handles one job after the other. The file operations of a job all happen at its end, or as far
-//! as they get when the process dies earlier. Without a disk the snapshots are in memory.
+//! It handles one job after the other. The file operations of a job all happen at its end, or as
+//! far as they get when the process dies earlier. Without a disk the snapshots are in memory.
 //!
 //! A real node writes checkpoints on another thread. So here they let other jobs pass.
 

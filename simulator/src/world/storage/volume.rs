@@ -28,7 +28,8 @@ use crate::streams::stream;
 use crate::world::config::WorldConfig;
 use crate::world::record::tally::CounterTotals;
 
-/// Exclusive upper bound on the file changes that a killed process still makes for its present work.
+/// Exclusive upper bound on the file changes that a killed process still makes for its present
+/// work.
 const LAST_CHANGES_MAX: u32 = 8;
 /// Range for the number of file changes after which an injected crash during a snapshot occurs. It
 /// covers the steps from the sync of the snapshot's file to its record in the journal.
@@ -303,8 +304,8 @@ impl Volume {
         self.is_snapshot_store_full = is_full;
     }
 
-    /// Lets another program take space on a [small](crate::world::StorageConfig::is_small) disk until the
-    /// time `until`.
+    /// Lets another program take space on a [small](crate::world::StorageConfig::is_small) disk
+    /// until the time `until`.
     pub fn squeeze(&mut self, squeeze: Squeeze, until: Instant) {
         self.drive.iter_mut().for_each(|drive| drive.squeeze(squeeze, until));
     }
@@ -322,7 +323,7 @@ impl Volume {
     /// Measures a small disk if that is due; see [`Drive::measure`].
     pub(crate) fn measure(&mut self, now: Instant, node: Option<&Node>, state: &mut u64) -> Option<DiskSpace> {
         self.drive.as_mut()?.measure(now, node, state).unwrap_or_else(|what| {
-            let rule = "a node stays above the floor of an unshared disk of the documented size (protocol.md §7.19)";
+            let rule = "a node stays above the floor of an unshared disk of the documented size (docs/internals/protocol/snapshots.md#disk-space)";
             self.found = self.found.clone().and(Err(Violation::RuleBroken { rule, node: self.node, what }));
             None
         })
@@ -605,7 +606,8 @@ impl Volume {
     pub(crate) fn check_persisted(&self, node: &Node, index: LogIndex) -> checkers::Result {
         let Some(stored) = self.stored() else { return Ok(()) };
         self.found.clone()?;
-        // Such a node counts nothing. Its interim log may end at a snapshot that it has replaced since.
+        // Such a node counts nothing. Its interim log may end at a snapshot that it has replaced
+        // since.
         if node.damaged_at().is_some() {
             return Ok(());
         }
@@ -615,8 +617,8 @@ impl Volume {
         {
             return Err(Violation::NotDurable { node: self.node, what: format!("it counts the lost entry {lost}") });
         }
-        // Entries in a snapshot may be missing from the log on disk. An acknowledgement of earlier ones may
-        // have waited for the same sync as that snapshot.
+        // Entries in a snapshot may be missing from the log on disk. An acknowledgement of earlier
+        // ones may have waited for the same sync as that snapshot.
         if index < stored.log.base().0 {
             return Ok(());
         }
@@ -640,8 +642,8 @@ impl Volume {
         }
     }
 
-    /// Checks that the vote or the entries that a message of the node promises survive any crash, if
-    /// there is a disk.
+    /// Checks that the vote or the entries that a message of the node promises survive any crash,
+    /// if there is a disk.
     pub(crate) fn check_promise(
         &self,
         node: &Node,

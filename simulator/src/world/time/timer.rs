@@ -52,7 +52,8 @@ impl Timer {
         (at < self.wakes_at).then(|| self.wake_up(at))
     }
 
-    /// Changes the clock, and adapts the alarm. Returns an event to schedule, if a new one is needed.
+    /// Changes the clock, and adapts the alarm. Returns an event to schedule, if a new one is
+    /// needed.
     pub(crate) fn change_clock(&mut self, now: Instant, change: impl FnOnce(&mut Clock, Instant)) -> Option<WakeUp> {
         change(&mut self.clock, now);
         self.set(self.deadline, now)

@@ -1,5 +1,5 @@
-//! `cargo lab bench compare`, extended with the baseline costs of the machine and with
-//! measurements of Redis.
+//! `cargo lab bench compare`, extended with the baseline costs of the machine and with measurements
+//! of Redis.
 
 use std::process::ExitCode;
 use std::time::Duration;

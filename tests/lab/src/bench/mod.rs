@@ -1,6 +1,6 @@
 //! The `bench` command of the `lab` binary: the standard benchmarks, plus those that only this
-//! project runs. The additional benchmarks measure the machine itself, Redis, long runs, a
-//! large state, and the experiments of the paper.
+//! project runs. The additional benchmarks measure the machine itself, Redis, long runs, a large
+//! state, and the experiments of the paper.
 
 pub(crate) mod aging;
 mod compare;

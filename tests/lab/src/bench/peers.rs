@@ -1,5 +1,5 @@
-//! Redis for comparison, if it is installed: the same number of connections with one
-//! operation in flight each, values of the same size, and the same cores.
+//! Redis for comparison, if it is installed: the same number of connections with one operation in
+//! flight each, values of the same size, and the same cores.
 //!
 //! Redis keeps all data in memory. It runs alone, alone with pipelines of 16 commands, and with two
 //! replicas of which one must have the write (`WAIT 1`), which is replication without consensus.

@@ -112,7 +112,8 @@ impl Experiment {
     }
 
     /// Returns the simulated world, for example to inject a fault. Calling
-    /// [`heal`](simulator::world::NetworkMut::heal) would stop the recording of the times at which operations are sent.
+    /// [`heal`](simulator::world::NetworkMut::heal) would stop the recording of the times at which
+    /// operations are sent.
     pub fn world_mut(&mut self) -> &mut World {
         &mut self.world
     }

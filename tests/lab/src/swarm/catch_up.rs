@@ -1,5 +1,7 @@
 //! A phase of some runs: a follower of a new cluster misses megabytes, and catches up over a long
-//! or narrow path (protocol.md §7.1, §7.2, §7.4).
+//! or narrow path (docs/internals/protocol/loss.md#missing-body,
+//! docs/internals/protocol/loss.md#lost-or-reordered-append,
+//! docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins).
 //!
 //! The other phases move too little data to show a window that does not grow, or data that is sent
 //! twice.
@@ -47,8 +49,8 @@ const RETAINED_BEFORE_SNAPSHOT: usize = 50;
 /// Minimum payload of a datagram in bytes, used to estimate how many datagrams a piece of a
 /// transfer takes.
 const PAYLOAD_MIN: usize = 1_200;
-/// Initial window of a catch-up transfer: the bytes that it has in flight at first (protocol.md
-/// §7.2).
+/// Initial window of a catch-up transfer: the bytes that it has in flight at first
+/// (docs/internals/protocol/loss.md#lost-or-reordered-append).
 const FIRST_WINDOW: f64 = 65_536.0;
 /// Number of round trips that a catch-up needs in addition to the data transfer. They are for the
 /// challenge against replayed packets, a PeerHello, a heartbeat, finding the log's end, the
@@ -160,7 +162,8 @@ impl CatchUp {
         let count = (100_000 / self.len).clamp(1, 3 * PIPELINE);
         write(world, count, self.len)?;
         // The aggregator and the followers may first meet during these writes. A packet that is
-        // refused for want of a proof is lost, so the client may have to retransmit (protocol.md §3.5).
+        // refused for want of a proof is lost, so the client may have to retransmit
+        // (docs/internals/protocol/keys.md).
         if refused_unproved(world) == refused {
             meter.check(world, "a healthy cluster", &vec![(self.len, 0); count], false).map_err(Verdict::Safety)?;
         }
@@ -199,8 +202,9 @@ impl CatchUp {
         }
         let what = format!("a cluster in which n{follower} catches up ({self})");
         let mut pieces = count + self.repeated(count, len, world.config().node.limits.fetch.retry_min);
-        // A follower keeps no Appends behind a gap before its log has matched (protocol.md §7.2). The leader
-        // learns that after two more round trips, and then repeats all three windows.
+        // A follower keeps no Appends behind a gap before its log has matched
+        // (docs/internals/protocol/loss.md#lost-or-reordered-append). The leader learns that after
+        // two more round trips, and then repeats all three windows.
         if is_first_lost.get() {
             pieces += (7.0 * FIRST_WINDOW / len as f64) as usize;
         }
@@ -236,7 +240,8 @@ impl CatchUp {
         } else {
             write(world, count, self.len)?;
             let pieces = self.len.div_ceil(PIECE_LEN);
-            // The leader sends short bodies to a follower that is out of step, which also fetches them.
+            // The leader sends short bodies to a follower that is out of step, which also fetches
+            // them.
             let copies = if self.missed == Missed::Bodies && pieces == 1 { 2 } else { 1 };
             (copies * count * pieces, self.len / pieces + ENTRY_LEN)
         };
@@ -263,8 +268,8 @@ impl CatchUp {
     /// Returns the time limit for a follower to catch up on `bytes` bytes.
     ///
     /// The window doubles with each round trip, until the link is full. After a loss, a small
-    /// window grows by an eighth of the initial window per round trip. So `n` round trips carry `n²
-    /// / 16` initial windows.
+    /// window grows by an eighth of the initial window per round trip. So `n` round trips carry
+    /// `n² / 16` initial windows.
     fn time_max(&self, bytes: usize) -> Duration {
         let windows = bytes as f64 / FIRST_WINDOW;
         let growth = if self.loss > 0.0 { 4.0 * windows.sqrt() } else { (1.0 + windows).log2() };

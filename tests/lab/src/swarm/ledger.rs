@@ -3,7 +3,8 @@
 //! recovery begins a new one.
 //!
 //! A [`Ledger`] appends the number of each write to a list. The [`Audit`] compares the replies of
-//! the clients with the lists of backups and replicas. It checks the promises of protocol.md §3.7:
+//! the clients with the lists of backups and replicas. It checks the promises of
+//! docs/internals/protocol/clusters.md#timelines:
 //!
 //! - A restored timeline begins with the list of its backup. A recovered timeline begins with each
 //!   acknowledged write that the surviving node had.
@@ -34,7 +35,7 @@ const LEASE: Duration = Duration::from_secs(60);
 /// Delay of the timer that some writes set. It is often pending when a timeline ends.
 const TIMER: Duration = Duration::from_millis(3);
 /// Maximum time by which clock corrections may set back the time of day on which the replicas agree
-/// (protocol.md §3.6, *Bound*).
+/// (docs/internals/protocol/clusters.md#time-of-day, *Bound*).
 const CORRECTION_MAX: Duration = Duration::from_millis(200);
 
 /// The result of a check. The error describes a broken promise.

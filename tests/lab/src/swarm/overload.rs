@@ -1,4 +1,5 @@
-//! The last phase of some runs: clients offer more than a cluster can do (protocol.md §9).
+//! The last phase of some runs: clients offer more than a cluster can do
+//! (docs/internals/protocol/flow-control.md).
 //!
 //! The phase has a new cluster without any fault, so the overload is the only reason for a missing
 //! reply. Its capacity is low, which keeps the phase short.
@@ -162,8 +163,8 @@ impl Overload {
         (world.node.mode, world.aggregators) = (mode, options.cluster.aggregators().min(1));
         (world.node.durable, world.disk) = (options.disks.is_durable(), options.disks.speed.unwrap_or_default());
         world.client.timeout = CALL_TIMEOUT;
-        // As in the shipped clients. In mode `raft` only the leader would execute the single reads of a
-        // light load, and a third of the peak of three nodes is all that it can do.
+        // As in the shipped clients. In mode `raft` only the leader would execute the single reads
+        // of a light load, and a third of the peak of three nodes is all that it can do.
         world.client.direct_reads = options.clients.direct_reads && mode != Mode::Raft;
         if options.clients.bundles.is_some() {
             world.client.bundle_max = BUNDLE_MAX.into();
@@ -249,8 +250,8 @@ impl Overload {
         }
         let began = experiment.offer(&flows, ADAPTATION_MIN).start;
         let end = began + ADAPTATION_MAX;
-        // The datagrams from before the first signal must pass the bottleneck, also those that are given up.
-        // No socket drops any, so a node also reads about two copies of each.
+        // The datagrams from before the first signal must pass the bottleneck, also those that are
+        // given up. No socket drops any, so a node also reads about two copies of each.
         let datagram_time = match self.bottleneck {
             Bottleneck::Link { megabits, .. } => Duration::from_micros(PACKET_BITS / megabits),
             Bottleneck::Service(_) | Bottleneck::Processor(_) => setup.datagram_time * 3,
@@ -270,7 +271,8 @@ impl Overload {
             }
         }
         let (light, prompt) = (setup.flow(Pace::Rate(self.light(peak))), setup.prompt() + self.operation_time() * 4);
-        // A follower must first fetch what a full link has dropped (protocol.md §7.2).
+        // A follower must first fetch what a full link has dropped
+        // (docs/internals/protocol/loss.md#lost-or-reordered-append).
         // That may be most of the overload's requests.
         require(experiment.catch_up(&light, ADAPTATION_MAX), || {
             format!("a follower has not caught up {ADAPTATION_MAX:?} after the overload")
@@ -295,8 +297,9 @@ impl Overload {
         if !matches!(self.bottleneck, Bottleneck::Link { .. }) {
             return bound;
         }
-        // Clients take some queue on a link for jitter, and so let it stand (protocol.md §9). A
-        // request, its entry and the acknowledgement each pass that queue.
+        // Clients take some queue on a link for jitter, and so let it stand
+        // (docs/internals/protocol/flow-control.md). A request, its entry and the acknowledgement
+        // each pass that queue.
         let half_of_base = setup.client_distance + setup.follower_distance;
         let tolerated = half_of_base + JITTER;
         // The latency counts from the first packet, and the leader needs the last one.
@@ -323,7 +326,8 @@ impl Overload {
         require(measured.latency(0.9) <= bound, || format!("a tenth of the sent operations take over {bound:.1?}"))?;
         // With few replies for each client, the shares are chance.
         let is_chance = measured.answered() < 10 * setup.world.clients as u64;
-        // Each client has its own estimate of the empty path, and the highest one wins most of a link.
+        // Each client has its own estimate of the empty path, and the highest one wins most of a
+        // link.
         let is_link = matches!(self.bottleneck, Bottleneck::Link { .. });
         require(is_chance || is_link || measured.fairness() >= FAIRNESS_MIN, || {
             "equal clients get unequal shares".to_owned()
@@ -349,8 +353,8 @@ fn begin_calmly(experiment: &mut Experiment, setup: &Setup) -> Result<(), String
         let span = experiment.offer(&flow(1), setup.idle_latency(SHORT) * 40);
         experiment.measure(&span, 0).longest_hold()
     };
-    // The idle clients send their keep-alives together, which keeps a slow leader busy for up to 8 ms.
-    // The client may meet that queue, so a pause counts only if it also occurs without them.
+    // The idle clients send their keep-alives together, which keeps a slow leader busy for up to 8
+    // ms. The client may meet that queue, so a pause counts only if it also occurs without them.
     if !longest_hold(experiment).is_zero() {
         let mut alone = setup.clone();
         (alone.world.clients, alone.world.recording) = (1, None);

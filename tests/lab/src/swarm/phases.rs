@@ -26,7 +26,8 @@ const LOGS: usize = 8;
 /// The name of a feature on the command line, and the function that leaves it out.
 type Feature = (&'static str, fn(&mut Phases));
 
-/// All features that can be left out of the phases. The first three also exist in the rest of a run.
+/// All features that can be left out of the phases. The first three also exist in the rest of a
+/// run.
 const FEATURES: &[Feature] = &[
     ("launch-crashes", |p| p.starts.iter_mut().for_each(|starts| starts.crashes = 0.0)),
     ("distance", |p| p.overload.iter_mut().for_each(Overload::remove_distances)),

@@ -147,8 +147,8 @@ fn request(options: &Options, rng: &mut SmallRng, client: &mut SimulatedClient) 
     tagged(&request, len_min, reply_len, value | witnessed | panics | pads | newer | rows).into()
 }
 
-/// Returns a request that wants a reply of `reply_len` bytes, with a tag at its end. The tag
-/// makes it different from all other requests.
+/// Returns a request that wants a reply of `reply_len` bytes, with a tag at its end. The tag makes
+/// it different from all other requests.
 fn tagged(request: &Request, len_min: usize, reply_len: usize, tag: u64) -> Vec<u8> {
     let mut body = request.encode().to_vec();
     body.resize(body.len().max(len_min.saturating_sub(16)), 0);

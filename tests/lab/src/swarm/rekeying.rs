@@ -1,13 +1,14 @@
 //! A further phase of some runs: the operator replaces all keys of a small cluster with real seals
 //! (docs/operations/keys.md). Its three rolling restarts are longer than the faults of most runs.
 //!
-//! After each step the operator copies the key file to all machines, and follows the
-//! simulator's recipe for a rolling restart. The network roles get their files at any moment of
-//! the step, and the clients at any moment before `drop`. Faults hit the beginning of each step.
+//! After each step the operator copies the key file to all machines, and follows the simulator's
+//! recipe for a rolling restart. The network roles get their files at any moment of the step, and
+//! the clients at any moment before `drop`. Faults hit the beginning of each step.
 //!
-//! - Each write is answered, and takes effect once. A write may end as unknown only if it has kept its
-//!   client from the new key for a second.
-//! - No node or network role lacks the key of an honest packet; see [`sealed`](simulator::checkers::sealed).
+//! - Each write is answered, and takes effect once. A write may end as unknown only if it has kept
+//!   its client from the new key for a second.
+//! - No node or network role lacks the key of an honest packet; see
+//!   [`sealed`](simulator::checkers::sealed).
 //! - After `drop`, a client and a node that still have the first key file achieve nothing.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -43,7 +44,8 @@ const CLIENTS: usize = 3;
 const OUTDATED: usize = 2;
 /// Maximum duration of the faults in one step of the key rotation, in milliseconds.
 const FAULT_TIME_MAX: u64 = 250;
-/// Time for which a client with a new key waits for its operations in flight (protocol.md §3.5).
+/// Time for which a client with a new key waits for its operations in flight
+/// (docs/internals/protocol/keys.md).
 const DRAINED_WITHIN: Duration = Duration::from_secs(1);
 /// Time for which a client and a node with dropped keys try to access the cluster.
 const INTRUSION: Duration = Duration::from_millis(60);
@@ -262,8 +264,8 @@ impl Phase<'_> {
         Ok(())
     }
 
-    /// Runs until `is_done`, and checks the outcomes of the writes. Fails with `what` if that takes too
-    /// long.
+    /// Runs until `is_done`, and checks the outcomes of the writes. Fails with `what` if that takes
+    /// too long.
     fn until(&mut self, what: &str, mut is_done: impl FnMut(&mut Self) -> bool) -> Result<(), String> {
         let end = self.world.now() + HEAL_BOUND;
         while !is_done(self) {

@@ -1,7 +1,7 @@
 //! The part of the swarm's service that sets timers and sends messages to clients.
 //!
 //! It keeps its own list of its timers, and panics if one fires early, late, twice or out of order
-//! (protocol.md §6.13).
+//! (docs/internals/protocol/invariants.md#timers-fire-once).
 
 use std::collections::BTreeMap;
 

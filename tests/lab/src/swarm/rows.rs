@@ -1,4 +1,5 @@
-//! The table of the swarm's service, in the runs that have one (protocol.md §7.18).
+//! The table of the swarm's service, in the runs that have one
+//! (docs/internals/protocol/snapshots.md#tables).
 
 use std::collections::BTreeMap;
 
@@ -55,7 +56,8 @@ impl Rows {
     }
 }
 
-/// Changes rows in nested transactions, either of which may fail, and compares the result with a model.
+/// Changes rows in nested transactions, either of which may fail, and compares the result with a
+/// model.
 fn transact(table: &mut Table<u64, u64>, choice: u64, context: &mut Context<'_>) {
     let [first, second, third] = [16, 24, 32].map(|shift| (choice >> shift) % KEYS);
     let result_of = |bit: u32| if choice >> bit & 1 == 0 { Ok(()) } else { Err(()) };

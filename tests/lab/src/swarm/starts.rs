@@ -1,13 +1,13 @@
-//! A further phase of some runs: a small cluster whose nodes end and start in all ways (protocol.md
-//! §7.5).
+//! A further phase of some runs: a small cluster whose nodes end and start in all ways
+//! (docs/internals/protocol/restart.md).
 //!
 //! The other phases keep a majority alive, because their clients check one history. Here any set of
 //! nodes may lose its data at any time, and a supervisor starts them again with unchanged options.
 //!
 //! The phase has a few episodes. In each, a burst of faults hits the cluster. Then all nodes must
 //! become members again, and the cluster must still have every write. Only after the loss of a
-//! majority does the operator act: with `cluster recover`, or with `cluster init` if no data is left.
-//! Until then the cluster must acknowledge nothing new.
+//! majority does the operator act: with `cluster recover`, or with `cluster init` if no data is
+//! left. Until then the cluster must acknowledge nothing new.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;

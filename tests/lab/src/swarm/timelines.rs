@@ -1,12 +1,14 @@
-//! A further phase of some runs: a small durable cluster is lost, and its operator restores it from a
-//! backup or lets a survivor continue alone (docs/operations/backups.md).
+//! A further phase of some runs: a small durable cluster is lost, and its operator restores it from
+//! a backup or lets a survivor continue alone (docs/operations/backups.md).
 //!
 //! The checkers of the other phases know one timeline. Here each restore and each recovery begins
-//! another one (protocol.md §3.7), while the clients live on. An [`Audit`] checks what they learn.
+//! another one (docs/internals/protocol/clusters.md#timelines), while the clients live on. An
+//! [`Audit`] checks what they learn.
 //!
 //! In each episode the operator takes backups during faults, and then the cluster is lost. The new
-//! cluster starts during faults too, among the *remnants* of the old one: late datagrams, and a node
-//! that runs with its old data. In the end it must answer all clients, and have all its members.
+//! cluster starts during faults too, among the *remnants* of the old one: late datagrams, and a
+//! node that runs with its old data. In the end it must answer all clients, and have all its
+//! members.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, VecDeque};
@@ -143,7 +145,8 @@ impl fmt::Display for Timelines {
     }
 }
 
-/// The result of a step. The error says what has not happened in time, unless the world has a violation.
+/// The result of a step. The error says what has not happened in time, unless the world has a
+/// violation.
 type Step<T = ()> = Result<T, String>;
 
 /// A backup in the operator's directory.
@@ -256,8 +259,8 @@ impl<'a> Phase<'a> {
         Ok(())
     }
 
-    /// Ends the faults. Waits until the cluster has answered all clients and all its nodes have caught
-    /// up, and checks their state.
+    /// Ends the faults. Waits until the cluster has answered all clients and all its nodes have
+    /// caught up, and checks their state.
     fn settle(&mut self) -> Step {
         self.has_load = false;
         self.world.network_mut().set_config(NetworkConfig::default());
@@ -549,8 +552,8 @@ impl Phase<'_> {
         self.judge(opened.and_then(|opened| opened.ok_or_else(|| format!("the backup {} is missing", path.display()))))
     }
 
-    /// Returns the backup that `cluster restore` takes from the directory. If the command refuses to
-    /// choose, the operator passes `--latest`, or names any file.
+    /// Returns the backup that `cluster restore` takes from the directory. If the command refuses
+    /// to choose, the operator passes `--latest`, or names any file.
     fn choose_backup(&mut self) -> Result<Taken, String> {
         let all = Backup::list(&self.disk.files(), Path::new(BACKUPS)).map_err(unreadable)?;
         let last = self.taken.last().expect("each episode takes a backup");
@@ -571,8 +574,8 @@ impl Phase<'_> {
         }
     }
 
-    /// Loses all nodes, restores a backup on each machine of the new cluster, and starts the nodes at
-    /// different times.
+    /// Loses all nodes, restores a backup on each machine of the new cluster, and starts the nodes
+    /// at different times.
     fn restore(&mut self) -> Step {
         let (lost, late) = self.lose_nodes(None);
         self.disk.lose_power(Loss::Random);
@@ -581,7 +584,7 @@ impl Phase<'_> {
         self.world.cluster_mut().begin_restore(self.cluster, index);
         self.audit.restore(self.world.now(), writes);
         // Until they have a leader, the nodes cannot tell an earlier restore of their backup from
-        // their own (protocol.md §3.4).
+        // their own (docs/internals/protocol/clusters.md#cluster-id).
         let is_repeated = self.origin.replace(path.clone()).as_ref() == Some(&path);
         let has_remnants = self.options.has_remnants && !is_repeated;
         if has_remnants {
@@ -590,7 +593,8 @@ impl Phase<'_> {
             self.drain_network()?;
         }
         let all = *HOSTS.choose(&mut self.rng).expect("the list is not empty");
-        // A single node of the lost cluster may be its majority, and the new one needs a majority too.
+        // A single node of the lost cluster may be its majority, and the new one needs a majority
+        // too.
         let may_stay = |id: &u16| has_remnants && lost.len() > 1 && (all.len() > 1 || !all.contains(id));
         let forgotten = lost.choose(&mut self.rng).copied().filter(|id| may_stay(id) && self.rng.random());
         let mut restored: Vec<u16> = all.iter().copied().filter(|id| Some(*id) != forgotten).collect();

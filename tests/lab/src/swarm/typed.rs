@@ -1,8 +1,9 @@
 //! The swarm's service with schemas, which some runs have in place of the registers.
 //!
 //! Its requests are values, and some of its writes have idempotency keys. The first version has two
-//! successors. One [extends](extended) its requests, its state and its rows, and the other one needs a
-//! [migration](migrated) and refuses the old clients (protocol.md §7.11).
+//! successors. One [extends](extended) its requests, its state and its rows, and the other one
+//! needs a [migration](migrated) and refuses the old clients
+//! (docs/internals/protocol/upgrades.md#rolling-upgrade).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -196,7 +197,8 @@ mod extended {
     pub(super) struct Counts {
         writes: u64,
         rows: Table<u64, Row>,
-        /// Number of writes since the change of the version. Before that it differs between replicas.
+        /// Number of writes since the change of the version. Before that it differs between
+        /// replicas.
         #[serde(default)]
         newer_writes: u64,
     }

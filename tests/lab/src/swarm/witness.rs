@@ -1,10 +1,11 @@
 //! The part of the swarm's services that makes the order and the context of all calls visible.
 //!
-//! Each partition keeps a hash of all its writes, timers and session callbacks, with everything that
-//! their contexts offer. Each reply contains that hash. So a request that overtakes any other call
-//! of its partition gets another reply, and so does one that sees another time of day.
+//! Each partition keeps a hash of all its writes, timers and session callbacks, with everything
+//! that their contexts offer. Each reply contains that hash. So a request that overtakes any other
+//! call of its partition gets another reply, and so does one that sees another time of day.
 //!
-//! Only the service sees the tokens and ids of its partitions, so a witness also checks that they rise.
+//! Only the service sees the tokens and ids of its partitions, so a witness also checks that they
+//! rise.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Random logs, which must give the same results with workers as on one thread (protocol.md §5.12).
+//! Random logs, which must give the same results with workers as on one thread
+//! (docs/internals/protocol/services.md#parallel-execution).
 //!
 //! In a real cluster's log, a request seldom directly follows an entry that makes it invalid, such
 //! as the end of its session. These logs need no cluster, and are full of such pairs.

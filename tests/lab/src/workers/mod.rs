@@ -1,4 +1,5 @@
-//! Virtual worker threads around the real scheduler (protocol.md §5.12).
+//! Virtual worker threads around the real scheduler
+//! (docs/internals/protocol/services.md#parallel-execution).
 //!
 //! Random [`logs`] check results: jobs end in random order, and must agree with one thread. A
 //! [`Model`] measures speed: its jobs take virtual time.

@@ -61,10 +61,12 @@ pub struct Case {
 }
 
 impl Case {
-    /// Returns what is measured on one cluster. The result is empty if the system does not have this durability.
+    /// Returns what is measured on one cluster. The result is empty if the system does not have
+    /// this durability.
     pub fn all(system: System, durability: Durability) -> Vec<Self> {
         let accesses: &[Access] = match (system, durability) {
-            // The levels on either side show the effect of bundles, so this row is not worth its time.
+            // The levels on either side show the effect of bundles, so this row is not worth its
+            // time.
             (System::Hovercraft, Durability::Os) => &[Access::Remote],
             (System::Hovercraft, _) => &[Access::Remote, Access::Unbundled],
             (System::Etcd, Durability::Memory) => &[],
@@ -76,12 +78,14 @@ impl Case {
         for operation in Operation::ALL {
             cases.extend(accesses.iter().map(|&access| Self { system, durability, access, operation }));
         }
-        // The option that turns bundles off also sends reads through the log, which no user would do.
+        // The option that turns bundles off also sends reads through the log, which no user would
+        // do.
         cases.retain(|case| (case.access, case.operation) != (Access::Unbundled, Operation::Read));
         cases
     }
 
-    /// Whether the operation is linearizable. hiqlite's cache reads a replica without asking a quorum.
+    /// Whether the operation is linearizable. hiqlite's cache reads a replica without asking a
+    /// quorum.
     pub fn is_linearizable(&self) -> bool {
         (self.system, self.durability, self.operation) != (System::Hiqlite, Durability::Memory, Operation::Read)
     }

@@ -1,4 +1,5 @@
-//! A user's service with a table, in simulated clusters (protocol.md §7.18).
+//! A user's service with a table, in simulated clusters
+//! (docs/internals/protocol/snapshots.md#tables).
 
 use std::time::Duration;
 
@@ -156,7 +157,8 @@ account!(Plain 1: balance);
 account!(Limited 2: balance, #[serde(default = "seven")] limit);
 account!(Rated 3: balance, #[serde(default = "seven")] limit, #[serde(default)] rate);
 
-/// A bank on workers, whose writes fail half-way if their amount is odd. With `COUNTS`, they also raise a counter.
+/// A bank on workers, whose writes fail half-way if their amount is odd. With `COUNTS`, they also
+/// raise a counter.
 #[derive(Serialize, Deserialize)]
 #[serde(bound = "A: Account")]
 struct Branch<A, const COUNTS: bool = false> {

@@ -84,7 +84,8 @@ pub(crate) fn call(world: &mut Cluster, client: usize, request: Request) -> u64 
 }
 
 /// Lets nodes read two requests that a client sends at once in one turn, so that one Append orders
-/// both. Only such an Append has an arm id when nothing else is uncommitted (protocol.md §8).
+/// both. Only such an Append has an arm id when nothing else is uncommitted
+/// (docs/internals/protocol/aggregator.md).
 pub(crate) fn read_pairs_at_once(config: &mut WorldConfig) {
     config.network.latency = jitter(0);
     (config.network.processing, config.read_at_once) = (Duration::from_micros(1), 64);

@@ -1,5 +1,5 @@
 //! Attackers without the key of a node, while the network keeps the truth from their victims
-//! (protocol.md §3.5, §8).
+//! (docs/internals/protocol/keys.md, docs/internals/protocol/aggregator.md).
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -32,8 +32,8 @@ fn record(rule: Rule) -> Rc<RefCell<Vec<Bytes>>> {
     packets
 }
 
-/// An attacker records all packets to a client, and then answers its requests in place of the nodes.
-/// No operation ends, and no lease becomes longer.
+/// An attacker records all packets to a client, and then answers its requests in place of the
+/// nodes. No operation ends, and no lease becomes longer.
 ///
 /// A seal keeps an attacker from changing a packet. But request ids recur, so a long recording has
 /// a reply with each. This attacker writes the id instead.
@@ -73,8 +73,8 @@ pub(super) fn recorded_replies(site: &mut Site) {
     assert!(World::client(s, CALLER).session_until() <= lease, "a recorded packet extends a lease");
 }
 
-/// The [`Forger`] has captured the aggregator of a cluster with keys, and only a minority has the last
-/// entries. No node commits them.
+/// The [`Forger`] has captured the aggregator of a cluster with keys, and only a minority has the
+/// last entries. No node commits them.
 pub(super) fn captured_aggregator(site: &mut Site) {
     let mut config = site.aggregated_config();
     config.node.digest_key = r2p2::DigestKey::new(site.rng().random());

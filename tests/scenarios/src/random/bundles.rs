@@ -1,6 +1,8 @@
-//! Each operation of a bundle has its own deadline, outcome and limit (protocol.md §3.8).
+//! Each operation of a bundle has its own deadline, outcome and limit
+//! (docs/internals/protocol/bundles.md).
 //!
-//! The clients of the other phases never reach a deadline, and their nodes accept more than a packet.
+//! The clients of the other phases never reach a deadline, and their nodes accept more than a
+//! packet.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -34,7 +36,8 @@ const FIRST: u64 = 1_000;
 pub(super) fn own_fates(site: &mut Site) {
     let mut config = site.config(&[1, 3]);
     let limit = site.pick(&[40, 100, PACKET, PACKET]);
-    // A client that does not know the limit pays two timeouts for each bundle, and those keep doubling.
+    // A client that does not know the limit pays two timeouts for each bundle, and those keep
+    // doubling.
     let timeout = if limit < PACKET { TIMEOUT } else { site.between(200 * MS..=400 * MS) };
     // The checkers of the clients see a missed deadline, and a copy of an operation that has ended.
     (config.checks, config.client.timeout) = (true, timeout);
@@ -60,7 +63,8 @@ pub(super) fn own_fates(site: &mut Site) {
         return;
     }
 
-    // A caller may have waited for a part of the time, which must not be before the start of its clock.
+    // A caller may have waited for a part of the time, which must not be before the start of its
+    // clock.
     s.run_for(timeout / 2);
     let (lost, outage) = (s.pick(&["request", "response"]), s.between(timeout / 8..=timeout * 5 / 4));
     println!("each {lost} is lost for {outage:?}, and operations end after {timeout:?}");

@@ -1,4 +1,6 @@
-//! Leaders that must be replaced: in time, and by one election (protocol.md §7.1, §7.3, §7.7).
+//! Leaders that must be replaced: in time, and by one election
+//! (docs/internals/protocol/loss.md#missing-body, docs/internals/protocol/elections.md#leader-dies,
+//! docs/internals/protocol/elections.md#partition-pause-asymmetric-loss).
 
 use std::time::Duration;
 
@@ -15,8 +17,8 @@ fn is_replaced(world: &World, old: u16) -> bool {
     world.leader().is_some_and(|leader| leader != old)
 }
 
-/// The leader's process ends, and its last heartbeat may arrive after the news of that. No timeout is
-/// part of the failover.
+/// The leader's process ends, and its last heartbeat may arrive after the news of that. No timeout
+/// is part of the failover.
 pub(super) fn leader_exits(site: &mut Site) {
     let (mut config, hop) = (site.send_once_config(&[3, 3, 5]), site.between(MS / 50..=MS));
     config.network.latency = Latency::jittered(hop, Duration::ZERO);
@@ -39,8 +41,8 @@ pub(super) fn leader_exits(site: &mut Site) {
     s.assert_elections_at_most(1);
 }
 
-/// The leader is cut off under load, and no connection closes. Its followers have the short limit of
-/// 7 ticks. A client whose operations have timed out meanwhile does not pause afterwards.
+/// The leader is cut off under load, and no connection closes. Its followers have the short limit
+/// of 7 ticks. A client whose operations have timed out meanwhile does not pause afterwards.
 pub(super) fn leader_falls_silent(site: &mut Site) {
     let retransmits = site.rng().random_bool(0.6);
     let config = if retransmits { site.config(&[3, 5]) } else { site.send_once_config(&[3, 5]) };
@@ -57,8 +59,8 @@ pub(super) fn leader_falls_silent(site: &mut Site) {
     s.assert_elections_at_most(1);
 }
 
-/// Requests reach only followers, whichever node leads. The first leader hands over, and the next one
-/// waits for 16 windows.
+/// Requests reach only followers, whichever node leads. The first leader hands over, and the next
+/// one waits for 16 windows.
 pub(super) fn deaf_leaders(site: &mut Site) {
     let (mut config, window) = (site.send_once_config(&[3]), site.between(80 * MS..=100 * MS));
     (config.node.timing.deaf_window, config.node.durable) = (window, false);

@@ -1,5 +1,6 @@
-//! Messages of the service and long replies reach their clients soon, and crowd no link (protocol.md
-//! §3.2, §5.10).
+//! Messages of the service and long replies reach their clients soon, and crowd no link
+//! (docs/internals/protocol/wire.md#multi-packet-messages,
+//! docs/internals/protocol/services.md#events).
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -40,8 +41,8 @@ fn takes_all(s: &mut Scenario, count: usize, limit: Duration) {
     }
 }
 
-/// One message of many is lost. The watcher reports the gap, so the repair does not wait for a probe,
-/// which comes after 50 ms.
+/// One message of many is lost. The watcher reports the gap, so the repair does not wait for a
+/// probe, which comes after 50 ms.
 pub(super) fn lost_message(site: &mut Site) {
     let s = &mut watched(site);
     let count = s.rng().random_range(3..=30);

@@ -1,5 +1,5 @@
-//! Services that give other replies than their peers, or than they did before a restart (protocol.md
-//! §7.13).
+//! Services that give other replies than their peers, or than they did before a restart
+//! (docs/internals/protocol/divergence.md#replicas-that-differ).
 
 use std::time::Duration;
 
@@ -20,7 +20,8 @@ use simulator::{Party, World};
 /// Time in which idle replicas compare their last state and store its hash: two periods of 250 ms,
 /// an election timeout of 400 ms, and a margin.
 const STORED_WITHIN: Duration = Duration::from_millis(1_100);
-/// Time in which replicas agree again. A dispute takes 2 s, and two repairs of a node are 10 s apart.
+/// Time in which replicas agree again. A dispute takes 2 s, and two repairs of a node are 10 s
+/// apart.
 const AGREED_WITHIN: Duration = Duration::from_secs(25);
 
 /// Starts a cluster whose replicas may differ, with or without a state hash.
@@ -88,9 +89,9 @@ fn stop(s: &mut Scenario) -> Vec<LogIndex> {
     s.all().into_iter().map(named).collect()
 }
 
-/// All nodes restart with a build that executes some stored writes differently. They must stop before
-/// that has any effect. Then the operator goes back, and no reply has changed. Or the operator accepts
-/// the change, which ends with equal states, lasts, and hides no later change.
+/// All nodes restart with a build that executes some stored writes differently. They must stop
+/// before that has any effect. Then the operator goes back, and no reply has changed. Or the
+/// operator accepts the change, which ends with equal states, lasts, and hides no later change.
 pub(super) fn changed_program(site: &mut Site) {
     let s = &mut start(site, &[1, 3, 3, 3], true);
     let (goes_back, mut value) = (s.chance(0.5), 0);
@@ -162,8 +163,8 @@ fn hold(s: &mut Scenario, held: u16, sound: u16) {
 }
 
 /// A bug damages a minority of the replicas, of which one may run the next version. One wrong reply
-/// shows the damage. These replicas notice it, and then serve neither clients nor peers, however long
-/// their repair takes or is held. No other replica gives up its state.
+/// shows the damage. These replicas notice it, and then serve neither clients nor peers, however
+/// long their repair takes or is held. No other replica gives up its state.
 pub(super) fn diverged_replicas(site: &mut Site) {
     let is_durable = site.rng().random_bool(0.8);
     let s = &mut start(site, &[3, 5, 5, 5], is_durable);

@@ -1,5 +1,6 @@
 //! Clients without sessions that use their request ids again, as those of the published C
-//! implementation do (protocol.md §3.2, §3.3, §9).
+//! implementation do (docs/internals/protocol/wire.md#multi-packet-messages,
+//! docs/internals/protocol/sessions.md, docs/internals/protocol/flow-control.md).
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -102,8 +103,8 @@ fn send(s: &mut Scenario, from: Address, rid: u16, mut packets: Vec<Bytes>) -> &
     way
 }
 
-/// A client tries a long request again with the same id, while a gateway has no credit. Each attempt
-/// gets a DROP, and the first one with a credit gets an ACK.
+/// A client tries a long request again with the same id, while a gateway has no credit. Each
+/// attempt gets a DROP, and the first one with a credit gets an ACK.
 pub(super) fn full_gateway(site: &mut Site) {
     let (mut config, credits) = (site.config(&[1, 3]), site.pick(&[1, 2, 3]));
     config.gateway = Some(GatewayConfig { in_flight_max: credits, ..GatewayConfig::default() });

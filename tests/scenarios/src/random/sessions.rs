@@ -1,5 +1,6 @@
 //! Sessions last as long as their clients live, and nodes do no work that no client waits for
-//! (protocol.md §5.11, §7.5, §7.8, §9).
+//! (docs/internals/protocol/services.md#session-updates, docs/internals/protocol/restart.md,
+//! docs/internals/protocol/loss.md#retransmission, docs/internals/protocol/flow-control.md).
 
 use std::time::Duration;
 

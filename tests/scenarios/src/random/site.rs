@@ -62,8 +62,8 @@ impl Site {
         config
     }
 
-    /// Draws a [configuration](Self::config) whose clients send each request once and at once. So no
-    /// retransmission hides a mistake of the nodes.
+    /// Draws a [configuration](Self::config) whose clients send each request once and at once. So
+    /// no retransmission hides a mistake of the nodes.
     pub(super) fn send_once_config(&mut self, sizes: &[u16]) -> WorldConfig {
         let mut config = self.config(sizes);
         let (client, never) = (&mut config.client, 3_600 * SECOND);

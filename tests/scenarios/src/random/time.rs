@@ -1,5 +1,5 @@
-//! Log time and the agreed time of day outlast failovers, restarts and wrong clocks (protocol.md
-//! §3.3, §3.6).
+//! Log time and the agreed time of day outlast failovers, restarts and wrong clocks
+//! (docs/internals/protocol/sessions.md, docs/internals/protocol/clusters.md#time-of-day).
 
 use std::time::Duration;
 
@@ -15,8 +15,8 @@ use simulator::registers::Request::Set;
 /// Time in which the leader learns all clocks: two heartbeats, and a margin.
 const HEARD_WITHIN: Duration = Duration::from_millis(50);
 
-/// An idle cluster has a timer, and loses its leader or restarts. The timer is never early. It is late
-/// by the time without a leader, and after a restart by up to a second more.
+/// An idle cluster has a timer, and loses its leader or restarts. The timer is never early. It is
+/// late by the time without a leader, and after a restart by up to a second more.
 pub(super) fn timer(site: &mut Site) {
     let (mut config, restarts) = (site.config(&[3]), site.rng().random_bool(0.5));
     config.node.durable |= restarts;
@@ -64,7 +64,8 @@ impl Clock {
     }
 }
 
-/// The rules of §3.6 for clocks that show one of two times.
+/// The rules of docs/internals/protocol/clusters.md#time-of-day for clocks that show one of two
+/// times.
 struct Dates {
     /// The errors of the two times, in nanoseconds.
     errors: [i64; 2],
@@ -103,7 +104,8 @@ impl Dates {
         let (first, began) = (s.client(CALLER).value(Set(DATE, 0)), s.now());
         let error = i128::from(first) - i128::from(s.true_time_of_day().as_nanos());
         let is_late = 2 * error > i128::from(self.errors[0] + self.errors[1]);
-        // The leader learns of the changes one by one, and may act on any mix of old and new clocks.
+        // The leader learns of the changes one by one, and may act on any mix of old and new
+        // clocks.
         let both = || before.into_iter().zip(self.clocks);
         let may_jump = both().filter(|(old, new)| old.trusts_late || new.trusts_late).count() >= 2
             && !both().any(|(old, new)| old.objects() && new.objects());

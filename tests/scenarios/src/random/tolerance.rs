@@ -1,5 +1,9 @@
 //! Disturbances that a cluster must tolerate: its leader stays in office, and it answers each
-//! operation without a retransmission (protocol.md §7.1, §7.3, §7.7, §7.15, §7.17, §8).
+//! operation without a retransmission (docs/internals/protocol/loss.md#missing-body,
+//! docs/internals/protocol/elections.md#leader-dies,
+//! docs/internals/protocol/elections.md#partition-pause-asymmetric-loss,
+//! docs/internals/protocol/networks.md#networks-without-multicast,
+//! docs/internals/protocol/networks.md#length-of-datagrams, docs/internals/protocol/aggregator.md).
 
 use std::time::Duration;
 
@@ -121,8 +125,8 @@ pub(super) fn equally_slow(site: &mut Site) {
     tolerates(s, 2 * time);
 }
 
-/// The aggregator dies, or multicast does not reach it. The leader does without a dead one, and uses
-/// a living one again.
+/// The aggregator dies, or multicast does not reach it. The leader does without a dead one, and
+/// uses a living one again.
 pub(super) fn lost_aggregator(site: &mut Site) {
     let config = site.aggregated_config();
     let s = &mut site.start_busy(config);

@@ -19,7 +19,8 @@ fn first_of_three() -> NodeConfig {
 }
 
 /// A follower whose service is slower than the group must not accumulate entries and work without
-/// limit (§6.11, §7.4).
+/// limit (docs/internals/protocol/invariants.md#everything-is-bounded,
+/// docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins).
 #[test]
 fn a_follower_with_a_slow_service_stops_accepting_entries() {
     let mut config = first_of_three();

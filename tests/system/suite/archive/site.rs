@@ -172,8 +172,8 @@ impl Site {
         self.archiver.take().expect("the archiver is running").kill();
     }
 
-    /// Runs a block of the documentation, and returns its output. `systemctl` acts on the
-    /// processes of this site, and bash runs all other lines.
+    /// Runs a block of the documentation, and returns its output. `systemctl` acts on the processes
+    /// of this site, and bash runs all other lines.
     #[track_caller]
     pub(crate) fn follow(&mut self, block: &str) -> String {
         let is_systemctl = |line: &str| line.starts_with("systemctl ");

@@ -67,7 +67,8 @@ fn a_user_has_the_rights_of_its_key() {
     let password = run(["redis", "password", &new]).good().to_owned();
     std::fs::rename(new, file).unwrap();
     until("the new password counts", || client.call(&format!("AUTH reader {password}")) == "OK");
-    // A key of another name needs another session, which ends the connections that wait for a reply.
+    // A key of another name needs another session, which ends the connections that wait for a
+    // reply.
     until("the new key counts", || connect(&front_end).call(&format!("AUTH reader {password}\nSET a 2")) == "OK");
     client.expect("SET a 3", "OK");
     client.expect(&format!("AUTH reader {}", reader.1), "WRONGPASS");

@@ -23,7 +23,8 @@ fn side_by_side(script: impl Fn(&str)) {
 #[ignore = "second tier"]
 fn a_pipeline_that_is_sent_before_any_reply_is_read_ends() {
     side_by_side(|address| {
-        // The replies exceed the output of a connection, and the rest exceeds the buffers of the kernel.
+        // The replies exceed the output of a connection, and the rest exceeds the buffers of the
+        // kernel.
         let (mut client, value) = (connect(address), "x".repeat(50_000));
         client.send(&("GET long\n".repeat(450) + &format!("SET a {value}\n").repeat(400) + "PING"));
         (0..450).for_each(|_| assert_eq!(client.read().len(), 100_000));

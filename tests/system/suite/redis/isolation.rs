@@ -14,8 +14,8 @@ use super::harness::{Client, Cluster, connect};
 /// Pieces of replies, as the text of an inline command.
 const PIECES: &str = r"\r\n \r\n \r\n \r \n \x00 +OK -ERR :777 $-1 $0 $16 $99999 *2 *-1 %9223372036854775807 _ x";
 
-/// Commands in which `@` stands for a hostile text, and `~` for one that Redis unquotes itself. Most are
-/// known to repeat it in some version.
+/// Commands in which `@` stands for a hostile text, and `~` for one that Redis unquotes itself.
+/// Most are known to repeat it in some version.
 const COMMANDS: &str = r##"FUNCTION LIST "@"
 FUNCTION LIST LIBRARYNAME "@" "@"
 FUNCTION LOAD "#!lua \"~\"\nreturn 1"

@@ -4,9 +4,9 @@ use system_tests::{Scratch, until};
 
 use super::harness::{Client, Cluster, connect, write_secret};
 
-/// The exchanges of libraries with a sentinel, as read from their sources in August 2026. Each line has a
-/// command and a part of its reply; an empty line begins a new connection. `AT` is the front end, and
-/// `OTHER` is another one.
+/// The exchanges of libraries with a sentinel, as read from their sources in August 2026. Each line
+/// has a command and a part of its reply; an empty line begins a new connection. `AT` is the front
+/// end, and `OTHER` is another one.
 const EXCHANGES: &str = "# Jedis: JedisSentinelPool
 AUTH watch | OK
 CLIENT SETINFO LIB-NAME jedis | OK

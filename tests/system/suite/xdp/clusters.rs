@@ -80,8 +80,8 @@ fn the_nodes_follow_routes_new_mac_addresses_and_a_new_interface() {
     load.finish();
 }
 
-/// A redirect would take the leader's multicast away from the aggregator, and a frame that the leader
-/// writes into its ring would not reach an aggregator on its own host.
+/// A redirect would take the leader's multicast away from the aggregator, and a frame that the
+/// leader writes into its ring would not reach an aggregator on its own host.
 #[test]
 #[ignore = "second tier"]
 fn a_mixed_cluster_has_its_aggregator_on_the_host_of_a_node() {
@@ -191,7 +191,8 @@ fn a_flood_of_the_request_port_causes_no_election_and_takes_no_frames_from_peers
             attacker.send_to(&[0xff; 200], (address(Host::Node(id)), 7400)).unwrap();
         }
     };
-    // A running node may be faster than the attacker. A paused one gets more frames than all its rings hold.
+    // A running node may be faster than the attacker. A paused one gets more frames than all its
+    // rings hold.
     site.process(Role::Node(follower)).pause();
     flood(follower, 10_000);
     site.process(Role::Node(follower)).signal(libc::SIGCONT);

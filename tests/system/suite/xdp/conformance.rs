@@ -27,7 +27,8 @@ fn run_suite(queues: u32) {
     for host in [SENDERS, RECEIVERS] {
         recreate_interface(host, queues);
     }
-    // While ARP is pending, the kernel holds only a part of a batch, and may let the rest overtake it.
+    // While ARP is pending, the kernel holds only a part of a batch, and may let the rest overtake
+    // it.
     sh(&format!(
         "ip -n n2 link set eth0 address 02:00:00:00:00:22 \
          && ip -n n1 neighbour replace {} lladdr 02:00:00:00:00:22 dev eth0",
@@ -42,8 +43,8 @@ fn run_suite(queues: u32) {
         .timeout(HANG);
     on(SENDERS, || suite.run()).unwrap();
 
-    // The sockets receive only what a host sends to itself. They transmit runs and one batch a second,
-    // and the other frames come from the ring.
+    // The sockets receive only what a host sends to itself. They transmit runs and one batch a
+    // second, and the other frames come from the ring.
     let senders = KernelCounters::of(SENDERS);
     let receivers = KernelCounters::of(RECEIVERS);
     assert!(receivers.frames_received >= 30_000 && receivers.socket_received < 50, "{receivers:?}");

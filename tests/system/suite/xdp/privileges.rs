@@ -86,7 +86,8 @@ fn doctor_names_missing_capabilities_and_a_busy_interface() {
     assert!(findings.contains("another process has an XDP program"), "{findings}");
 }
 
-/// Runs `doctor --before-start` on the host of node 1, and returns one line for each critical finding.
+/// Runs `doctor --before-start` on the host of node 1, and returns one line for each critical
+/// finding.
 fn critical_findings(prefix: &[&str]) -> String {
     let finished = run_on(Host::Node(1), prefix, &["doctor", "--before-start", "--id", "1", "--json", "--config", XDP]);
     let report: Value = serde_json::from_str(&finished.stdout).unwrap_or_else(|_| panic!("{finished:?}"));

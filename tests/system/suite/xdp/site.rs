@@ -34,7 +34,8 @@ pub(super) struct Site {
 }
 
 impl Site {
-    /// Returns the hosts inside the namespaces. Outside, runs the calling test in them and returns `None`.
+    /// Returns the hosts inside the namespaces. Outside, runs the calling test in them and returns
+    /// `None`.
     ///
     /// `keys` are further lines of the configuration.
     pub(super) fn enter(network: Network, keys: &str) -> Option<Self> {
@@ -117,8 +118,8 @@ impl Site {
         leader.expect("the loop ends with a leader") as u16
     }
 
-    /// Returns the sum of a process's counters whose names start with `prefix`. A node that still waits
-    /// for its cluster may have none, which counts as 0.
+    /// Returns the sum of a process's counters whose names start with `prefix`. A node that still
+    /// waits for its cluster may have none, which counts as 0.
     pub(super) fn counter(&self, role: Role, prefix: &str) -> u64 {
         try_sum(report(&self.status(), role), prefix).unwrap_or(0)
     }

@@ -13,7 +13,8 @@ const CAP_IPC_LOCK: u32 = 14;
 const CAP_SYS_ADMIN: u32 = 21;
 const CAP_BPF: u32 = 39;
 
-/// `CAP_SYS_ADMIN` implies `CAP_BPF`, and `CAP_IPC_LOCK` lifts the limit on the memory of the rings.
+/// `CAP_SYS_ADMIN` implies `CAP_BPF`, and `CAP_IPC_LOCK` lifts the limit on the memory of the
+/// rings.
 const FOR_BYPASS: [u32; 5] = [CAP_NET_ADMIN, CAP_NET_RAW, CAP_IPC_LOCK, CAP_SYS_ADMIN, CAP_BPF];
 
 /// `_LINUX_CAPABILITY_VERSION_3`, in which each set has two words.

@@ -14,8 +14,8 @@ pub(crate) fn is_clock_synchronised() -> Option<bool> {
     (state != -1).then_some(state != libc::TIME_ERROR)
 }
 
-/// Returns the lowest limit of `controller` among this process's control group and its parents.
-/// Its file has another name in each version of cgroups.
+/// Returns the lowest limit of `controller` among this process's control group and its parents. Its
+/// file has another name in each version of cgroups.
 pub(crate) fn limit_of_cgroup(controller: &str, v1_file: &str, v2_file: &str) -> Option<u64> {
     let groups = fs::read_to_string("/proc/self/cgroup").ok()?;
     limit_files(&groups, controller, v1_file, v2_file).into_iter().filter_map(|file| super::number(file, "")).min()

@@ -179,7 +179,8 @@ r2p2::counters! {
     /// Buffers received from the kernel. Several datagrams that the kernel has coalesced arrive in
     /// one buffer.
     received_buffers,
-    /// The part of `received_datagrams` that came from a kernel-bypass ring. The rest came from the socket.
+    /// The part of `received_datagrams` that came from a kernel-bypass ring. The rest came from the
+    /// socket.
     ring_received_datagrams,
     /// Datagrams not delivered because they were larger than the socket's `datagram_max`.
     datagrams_dropped_too_long,
@@ -196,7 +197,8 @@ r2p2::counters! {
     /// Buffers passed to the kernel. Several datagrams that the kernel splits itself (segmentation
     /// offload) count as one buffer.
     transmitted_buffers,
-    /// The part of `transmitted_datagrams` that went into a kernel-bypass ring. The rest used the socket.
+    /// The part of `transmitted_datagrams` that went into a kernel-bypass ring. The rest used the
+    /// socket.
     ring_transmitted_datagrams,
     /// Runs (several datagrams in one buffer, for UDP segmentation offload) that the kernel
     /// refused. Their datagrams were sent one by one.

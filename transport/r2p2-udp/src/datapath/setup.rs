@@ -69,8 +69,8 @@ pub struct SocketOptions {
     /// counted and not delivered. The default suffices for a full Ethernet frame.
     /// Internal sockets on loopback use [`DATAGRAM_MAX`].
     pub datagram_max: usize,
-    /// Bytes of memory for datagrams that have arrived but were not read. For each datagram
-    /// the kernel needs a few hundred bytes in addition to the payload.
+    /// Bytes of memory for datagrams that have arrived but were not read. For each datagram the
+    /// kernel needs a few hundred bytes in addition to the payload.
     pub receive_buffer: usize,
     /// Bytes of memory for datagrams that have not been sent yet.
     pub send_buffer: usize,
@@ -101,7 +101,8 @@ pub enum SetupError {
     /// The length limit is outside the range of UDP payloads.
     #[error("datagram_max is {0}; it must be from 1 to {DATAGRAM_MAX} bytes")]
     DatagramMax(usize),
-    /// A datapath that [bypasses the kernel](crate::Provider::bypassing) was opened without an interface.
+    /// A datapath that [bypasses the kernel](crate::Provider::bypassing) was opened without an
+    /// interface.
     #[error("the datapath `{0}` needs a network interface; call `Provider::attach` first")]
     NotAttached(&'static str),
     /// A datapath cannot [attach](crate::Provider::attach) to a network interface.

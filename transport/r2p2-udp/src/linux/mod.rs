@@ -43,8 +43,8 @@ pub struct Linux {
     sockets: Arc<Sockets>,
     clock: Clock,
     sleeper: Sleeper,
-    /// Polls the file descriptors of all sockets first, then the descriptor with which other threads
-    /// wake this thread, and then the [watched](Self::watch) ones.
+    /// Polls the file descriptors of all sockets first, then the descriptor with which other
+    /// threads wake this thread, and then the [watched](Self::watch) ones.
     poller: Poller,
     spin: Spin,
     heads: Vec<sys::Head>,
@@ -62,7 +62,8 @@ pub struct Watched(usize);
 /// What [`Linux::wait_with`] does next.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Peek {
-    /// Return without a system call. [`Datapath::readable`] then still shows the result of the last poll.
+    /// Return without a system call. [`Datapath::readable`] then still shows the result of the last
+    /// poll.
     Ready,
     /// Spin without a system call, or block if the time for spinning is over.
     Idle,
@@ -114,8 +115,8 @@ impl Linux {
         self.poller.ignore(watched.0, fd, deferred && self.spin.is_paused());
     }
 
-    /// Does the same as [`Datapath::wait`], but lets `peek` look at the caller's own queues, first and in
-    /// each round of spinning. It gets the current time.
+    /// Does the same as [`Datapath::wait`], but lets `peek` look at the caller's own queues, first
+    /// and in each round of spinning. It gets the current time.
     ///
     /// # Errors
     /// If the system cannot wait for the sockets.
@@ -246,8 +247,8 @@ impl Datapath for Linux {
             counters.received_bytes.add(bytes);
             counters.received_buffers.add(self.heads.len());
             counters.datagrams_dropped_too_long.add(truncated);
-            // Preparing a buffer costs time too. One more than needed shows that the socket is empty, so the
-            // number doubles at once and falls slowly.
+            // Preparing a buffer costs time too. One more than needed shows that the socket is
+            // empty, so the number doubles at once and falls slowly.
             let places = &mut self.places[id.0];
             *places = (2 * self.heads.len()).max(*places - 1).clamp(2, sys::RECEIVE_MAX);
             if self.heads.len() < count {

@@ -35,8 +35,8 @@ pub(super) struct Poller {
 }
 
 impl Poller {
-    /// Creates a poller for `watched`. The descriptors must stay open, and their indexes start at
-    /// 0.
+    /// Creates a poller for `watched`. The descriptors must stay open, and their indexes start
+    /// at 0.
     pub(super) fn new<'a>(watched: impl Iterator<Item = BorrowedFd<'a>>) -> io::Result<Self> {
         let mut poller = Self {
             epoll: sys::epoll()?,

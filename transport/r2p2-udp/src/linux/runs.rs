@@ -10,8 +10,8 @@ use r2p2::Address;
 use crate::datapath::{DATAGRAM_MAX, Outgoing};
 
 /// Number of outgoing datagrams that are examined together for UDP segmentation offload, and so the
-/// most that can share one buffer. Linux accepts 64 datagrams in one buffer, and newer versions
-/// 128.
+/// most that can share one buffer. Linux accepts 64 datagrams in one buffer, and newer
+/// versions 128.
 pub(super) const WINDOW: usize = u64::BITS as usize;
 
 /// Bit set of the datagrams in a window, a slice of at most `WINDOW` datagrams to send. Bit i

@@ -1,4 +1,5 @@
-//! The `bpf(2)` system call. The structures are prefixes of `union bpf_attr`, without implicit padding.
+//! The `bpf(2)` system call. The structures are prefixes of `union bpf_attr`, without implicit
+//! padding.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
@@ -10,9 +11,11 @@ const PROG_LOAD: i32 = 5;
 const LINK_CREATE: i32 = 28;
 
 /// # Safety
-/// `attributes` must have the layout for `command`, and its addresses must be valid for what it does.
+/// `attributes` must have the layout for `command`, and its addresses must be valid for what it
+/// does.
 unsafe fn bpf<T>(command: i32, attributes: &mut T) -> io::Result<RawFd> {
-    // SAFETY: the kernel accesses only the given number of bytes. The caller vouches for their contents.
+    // SAFETY: the kernel accesses only the given number of bytes. The caller vouches for their
+    // contents.
     let result = unsafe { libc::syscall(libc::SYS_bpf, command, std::ptr::from_mut(attributes), size_of::<T>()) };
     if result < 0 { Err(io::Error::last_os_error()) } else { Ok(result as RawFd) }
 }

@@ -1,4 +1,5 @@
-//! Safe interfaces to the parts of the kernel that `rustix` does not cover. All unsafe code is here.
+//! Safe interfaces to the parts of the kernel that `rustix` does not cover. All unsafe code is
+//! here.
 
 pub(crate) mod bpf;
 mod ring;

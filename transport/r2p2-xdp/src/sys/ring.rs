@@ -28,9 +28,11 @@ unsafe impl Entry for Descriptor {}
 /// One end of a ring. The kernel has the other end, so a ring is used either to push or to pop.
 ///
 /// # Invariants
-/// - `capacity` is a power of two, and the two indexes and all entries are aligned and inside `memory`.
-/// - The indexes run freely and wrap at 2^32. The consumer owns the entries from its index up to the
-///   producer's, and the producer owns the rest. A release store of an index hands entries over.
+/// - `capacity` is a power of two, and the two indexes and all entries are aligned and inside
+///   `memory`.
+/// - The indexes run freely and wrap at 2^32. The consumer owns the entries from its index up to
+///   the producer's, and the producer owns the rest. A release store of an index hands entries
+///   over.
 #[derive(Debug)]
 pub(super) struct Ring<T> {
     memory: MmapRaw,

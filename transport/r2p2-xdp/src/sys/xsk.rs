@@ -1,12 +1,13 @@
 //! AF_XDP sockets and their frames.
 //!
-//! Each queue of the interface has one UMEM, the memory for its frames. It belongs to a socket that only
-//! transmits, and all receiving sockets of that queue share it.
+//! Each queue of the interface has one UMEM, the memory for its frames. It belongs to a socket that
+//! only transmits, and all receiving sockets of that queue share it.
 //!
 //! # Invariant
-//! The offset of each frame is in exactly one place: in a ring, with the kernel, in the transmitter's
-//! free list, or in a call of this module that has taken it from one of those. Only that call may
-//! access the frame, and the reference that it lends out ends before it passes the offset on.
+//! The offset of each frame is in exactly one place: in a ring, with the kernel, in the
+//! transmitter's free list, or in a call of this module that has taken it from one of those. Only
+//! that call may access the frame, and the reference that it lends out ends before it passes the
+//! offset on.
 
 use std::io;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
@@ -53,7 +54,8 @@ impl Queue {
         let umem = MmapRaw::from(MmapMut::map_anon(UMEM_SIZE)?);
         // A fork would have to copy all pinned pages.
         umem.advise(Advice::DontFork)?;
-        // The kernel pins the pages, so it never writes to other memory, even after they are unmapped.
+        // The kernel pins the pages, so it never writes to other memory, even after they are
+        // unmapped.
         let registration = XdpUmemReg {
             addr: umem.as_mut_ptr() as u64,
             len: UMEM_SIZE as u64,
@@ -64,12 +66,14 @@ impl Queue {
         };
         sockopt::set_xdp_umem_reg(&socket, registration)?;
 
-        // The kernel publishes its index of the fill ring late, so that ring may seem fuller than it is.
+        // The kernel publishes its index of the fill ring late, so that ring may seem fuller than
+        // it is.
         let fill_capacity = 2 * RECEIVE_FRAMES;
         sockopt::set_xdp_umem_fill_ring_size(&socket, fill_capacity)?;
         sockopt::set_xdp_umem_completion_ring_size(&socket, TRANSMIT_FRAMES)?;
         sockopt::set_xdp_tx_ring_size(&socket, 2 * TRANSMIT_FRAMES)?;
-        // The default holds fewer frames than the ring. With less than this, a burst only waits sooner.
+        // The default holds fewer frames than the ring. With less than this, a burst only waits
+        // sooner.
         _ = sockopt::set_socket_send_buffer_size_force(&socket, 2 * TRANSMIT_FRAMES as usize * FRAME_SIZE);
 
         let offsets = sockopt::xdp_mmap_offsets(&socket)?;
@@ -135,14 +139,16 @@ impl Receiver {
         let mut fill = self.queue.fill.lock().unwrap_or_else(PoisonError::into_inner);
         for taken in 0..budget {
             let Some(Descriptor { offset, len, .. }) = self.ring.pop() else { return taken };
-            // SAFETY: the frame is ours until it is in the fill ring, and `handle` cannot keep the slice.
+            // SAFETY: the frame is ours until it is in the fill ring, and `handle` cannot keep the
+            // slice.
             handle(unsafe { &*self.queue.bytes(offset, len as usize) });
             fill.push(offset - offset % FRAME_SIZE as u64);
         }
         budget
     }
 
-    /// Returns how many frames the kernel has dropped, because this ring was full or no frame was free.
+    /// Returns how many frames the kernel has dropped, because this ring was full or no frame was
+    /// free.
     pub(crate) fn dropped(&self) -> u64 {
         sockopt::xdp_statistics(&self.socket).map_or(0, |stats| stats.rx_dropped + stats.rx_ring_full.unwrap_or(0))
     }
@@ -164,7 +170,8 @@ pub(crate) struct Transmitter {
 }
 
 impl Transmitter {
-    /// Queues a frame, unless none is free. `write` fills the buffer, and returns the frame's length.
+    /// Queues a frame, unless none is free. `write` fills the buffer, and returns the frame's
+    /// length.
     #[inline]
     pub(crate) fn push(&mut self, write: impl FnOnce(&mut [u8]) -> usize) -> bool {
         if self.free.is_empty() {
@@ -186,13 +193,14 @@ impl Transmitter {
         self.ring.len()
     }
 
-    /// Passes the queued frames to the driver, as far as it takes them. Returns how many it has dropped.
+    /// Passes the queued frames to the driver, as far as it takes them. Returns how many it has
+    /// dropped.
     #[inline]
     pub(crate) fn flush(&mut self) -> io::Result<u64> {
         const FRAMES_PER_CALL: u32 = 32;
 
-        // Before Linux 6.17, a call that stops at its limit does not publish its progress. So the number
-        // of calls cannot depend on that.
+        // Before Linux 6.17, a call that stops at its limit does not publish its progress. So the
+        // number of calls cannot depend on that.
         let mut dropped = 0;
         for _ in 0..self.queued().div_ceil(FRAMES_PER_CALL) {
             match rustix::net::send(&self.queue.socket, &[], SendFlags::DONTWAIT) {

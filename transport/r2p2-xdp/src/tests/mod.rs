@@ -51,7 +51,8 @@ fn at(host: u8) -> Address {
     Address::v4(address(host), PORT)
 }
 
-/// Waits for the port, because a child process of another test has copies of all descriptors until its `exec`.
+/// Waits for the port, because a child process of another test has copies of all descriptors until
+/// its `exec`.
 fn bind(address: impl Into<SocketAddr>) -> UdpSocket {
     let address = address.into();
     let mut socket = None;

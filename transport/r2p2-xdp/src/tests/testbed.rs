@@ -1,4 +1,5 @@
-//! Hosts in network namespaces, connected by veth pairs and a bridge. The benchmark uses this file too.
+//! Hosts in network namespaces, connected by veth pairs and a bridge. The benchmark uses this file
+//! too.
 
 use std::fs::File;
 use std::net::Ipv4Addr;

@@ -88,15 +88,17 @@ pub struct ClientConfig {
     /// Destination of the first transmission of each request.
     pub fan_out: Route,
     /// Only with sessions: send a read first to a single node, which answers it without a log entry
-    /// (protocol.md §5.8). Nodes that answer sooner get more reads. After a timeout the read goes
-    /// to the group, and a node that does not answer at all gets no direct reads for 1 s.
+    /// (docs/internals/protocol/normal-case.md#direct-reads). Nodes that answer sooner get more
+    /// reads. After a timeout the read goes to the group, and a node that does not answer at all
+    /// gets no direct reads for 1 s.
     pub direct_reads: bool,
-    /// Exception to `direct_reads`: a read goes to the group if it is the only operation in flight and
-    /// the servers have signalled no queueing for 1 s. The nodes then choose the shortest path: the log
-    /// in memory, and a direct read at the leader if the log would need a sync.
+    /// Exception to `direct_reads`: a read goes to the group if it is the only operation in flight
+    /// and the servers have signalled no queueing for 1 s. The nodes then choose the shortest path:
+    /// the log in memory, and a direct read at the leader if the log would need a sync.
     pub single_reads_to_group: bool,
     /// Only with sessions: limit on the operations that share one request, a bundle (1 to
-    /// [`BUNDLE_MAX`]). More than 1 requires servers that support bundles (protocol.md §3.8).
+    /// [`BUNDLE_MAX`]). More than 1 requires servers that support bundles
+    /// (docs/internals/protocol/bundles.md).
     pub bundle_max: usize,
     /// R2P2 routing policy in the headers of requests. With `None`, the operation's
     /// [`Class`](super::Class) selects `Replicated` or `ReplicatedNoSideEffects`. For a
@@ -115,8 +117,8 @@ pub struct ClientConfig {
     /// Time after the submission at which an operation is given up, whether it was sent or not.
     pub timeout: Duration,
     /// Whether the client delays operations while the servers or the network are congested
-    /// (protocol.md §9). It has an effect only with sessions. Set `false` only to test how servers
-    /// cope with a flood.
+    /// (docs/internals/protocol/flow-control.md). It has an effect only with sessions. Set `false`
+    /// only to test how servers cope with a flood.
     pub congestion_control: bool,
     /// Number of request ids (rids) through which the client cycles (a power of two, 16 to 65 536).
     /// Simulations lower it, so that late replies arrive for a rid that has been reused.
@@ -180,8 +182,8 @@ pub struct ClientConfig {
     /// with the same authentication key may have used this seed, so draw it at random.
     ///
     /// With a seed, requests without a session carry a nonce too. The client then ignores every
-    /// packet that does not identify one of its requests (protocol.md §3.5). This requires servers
-    /// with the R2P2 extensions.
+    /// packet that does not identify one of its requests (docs/internals/protocol/keys.md). This
+    /// requires servers with the R2P2 extensions.
     pub nonce_seed: Option<u64>,
     /// Limits for multi-packet replies.
     pub reassembly: ReassemblyLimits,

@@ -1,4 +1,5 @@
-//! The client's congestion control (protocol.md §9): when the next operation may be sent.
+//! The client's congestion control (docs/internals/protocol/flow-control.md): when the next
+//! operation may be sent.
 //!
 //! As in Swift (SIGCOMM 2020) the client has two windows, and an operation needs room in both.
 //!
@@ -98,8 +99,7 @@ pub(crate) struct Claim {
     /// Time over which the packets of the request's first transmission were paced, from the first
     /// packet to the last.
     paced: Duration,
-    /// Whether the request continues a burst: it was sent shortly after the burst's first
-    /// request.
+    /// Whether the request continues a burst: it was sent shortly after the burst's first request.
     follows: bool,
 }
 
@@ -292,8 +292,8 @@ impl Congestion {
 
     /// Reserves room in the congestion windows for a request of `len` bytes that is sent now. If
     /// `length` says that it has several packets, also computes their pacing, given that the client
-    /// gives up at `deadline`. Each packet may also be sent as `copies` unicast copies. Returns `None`
-    /// if congestion control is off.
+    /// gives up at `deadline`. Each packet may also be sent as `copies` unicast copies. Returns
+    /// `None` if congestion control is off.
     #[inline]
     pub(crate) fn claim(
         &mut self,
@@ -312,8 +312,9 @@ impl Congestion {
         }
         let mut claim = Claim { length, bytes: self.cost(len), paced: Duration::ZERO, follows };
         if length == Length::Long {
-            // Each long request occupies a narrow link for longer. Replies of near and distant nodes
-            // arrive in groups, so the next requests wait behind each other, which is no congestion.
+            // Each long request occupies a narrow link for longer. Replies of near and distant
+            // nodes arrive in groups, so the next requests wait behind each other, which is no
+            // congestion.
             let starts = if follows { self.burst.end } else { now };
             let ends = starts + BYTE_TIME.saturating_mul((len * (1 + copies)) as u32);
             self.burst.end = ends.clamp(self.burst.end, self.burst.start + BURST_MAX);

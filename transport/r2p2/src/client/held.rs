@@ -26,8 +26,8 @@ const OVERLOAD_LASTS: Duration = PAUSE_MAX.saturating_mul(2);
 #[derive(Debug, Default)]
 pub(crate) struct Held {
     /// Two queues of unsent operations, for single-packet and multi-packet requests ([`Length`]),
-    /// each in the order of submission. Each operation has its class and the time at which its timer
-    /// fires.
+    /// each in the order of submission. Each operation has its class and the time at which its
+    /// timer fires.
     queues: [VecDeque<(Class, Operation, Instant)>; 2],
     /// For each operation that the client has not sent yet, the time at which its timer fires, and
     /// its ticket. The earliest is first.
@@ -191,8 +191,8 @@ impl Held {
     }
 }
 
-/// Returns whether unsent operations wait because of overload, and not because of an outage.
-/// That is so if the client has seen signs of queueing since `since` or within the last
+/// Returns whether unsent operations wait because of overload, and not because of an outage. That
+/// is so if the client has seen signs of queueing since `since` or within the last
 /// `OVERLOAD_LASTS`, or has recently got replies: the latest one at `answered`.
 ///
 /// Replies count too, because no queue forms while the congestion window grows. Old operations

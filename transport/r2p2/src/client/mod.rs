@@ -70,26 +70,29 @@ use session::{Current, Fate, Sessions};
 ///
 /// The first submission requests a session from the servers, and operations wait until it is open.
 /// Each operation gets the next seq when it is first sent, and keeps seq and rid for all
-/// retransmissions. Therefore the servers execute it at most once (protocol.md §3.3, §6.8).
+/// retransmissions. Therefore the servers execute it at most once
+/// (docs/internals/protocol/sessions.md, docs/internals/protocol/invariants.md#at-most-once).
 ///
 /// Operations in flight are concurrent, not FIFO. To execute one after another, submit it after the
 /// completion of the other. When the client gives up an operation, first-unacknowledged advances,
 /// and the next packet tells the servers to ignore late copies. An operation never moves to another
-/// session after it has been sent. A DROP means *not accepted now* (protocol.md §9): the client
-/// waits and retransmits the operation.
+/// session after it has been sent. A DROP means *not accepted now*
+/// (docs/internals/protocol/flow-control.md): the client waits and retransmits the operation.
 ///
 /// # Bundles
 ///
 /// Short operations that are submitted before one call of `poll_output`, or that get room in the
 /// windows together, share a request of at most [`bundle_max`](ClientConfig::bundle_max) operations
-/// (protocol.md §3.8). None waits for that, and each keeps its own seq, deadline and outcome.
+/// (docs/internals/protocol/bundles.md). None waits for that, and each keeps its own seq, deadline
+/// and outcome.
 ///
 /// # Overload
 ///
-/// The client holds operations while the servers or the network have a standing queue (protocol.md
-/// §9). Short ones then pass long ones. An operation that was held for half of `timeout` ends as
-/// [`NotExecuted::Overloaded`]. Session updates and admin requests are never held. Of a long reply the
-/// client pulls as many packets as the network has room for (protocol.md §3.2).
+/// The client holds operations while the servers or the network have a standing queue
+/// (docs/internals/protocol/flow-control.md). Short ones then pass long ones. An operation that was
+/// held for half of `timeout` ends as [`NotExecuted::Overloaded`]. Session updates and admin
+/// requests are never held. Of a long reply the client pulls as many packets as the network has
+/// room for (docs/internals/protocol/wire.md#multi-packet-messages).
 ///
 /// # Messages of the service
 ///
@@ -102,8 +105,8 @@ use session::{Current, Fate, Sessions};
 /// In this mode the client works with any R2P2 server and sends no extensions, unless it has a
 /// [`nonce_seed`](ClientConfig::nonce_seed). Servers cannot recognise duplicates, so the client
 /// never retransmits. Of a multi-packet request it sends the first packet, and the others to the
-/// server that acknowledges it (protocol.md §3.2). After a DROP, the operation ends as not
-/// executed.
+/// server that acknowledges it (docs/internals/protocol/wire.md#multi-packet-messages). After a
+/// DROP, the operation ends as not executed.
 ///
 /// # Example
 ///

@@ -6,15 +6,15 @@ use thiserror::Error;
 use crate::wire::{Policy, ReplyStatus};
 use crate::{Address, Instant};
 
-/// Identifies one submitted operation until its completion. Tickets increase but may skip
-/// numbers, because the client also uses them for its internal requests.
+/// Identifies one submitted operation until its completion. Tickets increase but may skip numbers,
+/// because the client also uses them for its internal requests.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Ticket(pub u64);
 
 /// Whether a request can change the state of the service.
 ///
-/// The service decides this from the request alone. A client uses the class only to route and bundle
-/// the request, so a wrong class in a client costs time but is never unsafe.
+/// The service decides this from the request alone. A client uses the class only to route and
+/// bundle the request, so a wrong class in a client costs time but is never unsafe.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub enum Class {
     /// The request changes nothing. One node executes it, with `query`.

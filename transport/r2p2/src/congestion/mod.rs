@@ -1,4 +1,5 @@
-//! Congestion control, for every flow of messages that gets acknowledgements (protocol.md §9).
+//! Congestion control, for every flow of messages that gets acknowledgements
+//! (docs/internals/protocol/flow-control.md).
 //!
 //! | part | decides |
 //! |---|---|

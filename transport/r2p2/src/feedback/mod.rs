@@ -1,5 +1,6 @@
-//! FEEDBACK that tolerates lost and duplicated packets (protocol.md §9). With it a server tells a
-//! gateway or router which requests it has answered, which frees room for others.
+//! FEEDBACK that tolerates lost and duplicated packets (docs/internals/protocol/flow-control.md).
+//! With it a server tells a gateway or router which requests it has answered, which frees room for
+//! others.
 //!
 //! A FEEDBACK of the C implementation names one request and has no number. If it is lost, the
 //! gateway or router counts the request as unanswered until a deadline. If a late copy arrives

@@ -1,5 +1,5 @@
-//! Reassembly of messages from packets that may be reordered, duplicated or lost (protocol.md
-//! §3.2).
+//! Reassembly of messages from packets that may be reordered, duplicated or lost
+//! (docs/internals/protocol/wire.md#multi-packet-messages).
 
 mod counters;
 mod limits;

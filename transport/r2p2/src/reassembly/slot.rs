@@ -8,7 +8,7 @@ use crate::wire::{Header, MessageType};
 use crate::{Address, Instant};
 
 /// Identifies a message whose packets are being reassembled. The 16-bit request id (`rid`) alone is
-/// not enough for that (protocol.md §3.2).
+/// not enough for that (docs/internals/protocol/wire.md#multi-packet-messages).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct Key {
     pub(super) from: Address,
@@ -230,7 +230,7 @@ impl Slot {
 
     /// Updates the client's first unacknowledged sequence number in the stored header of this
     /// incomplete message, if `header` has a higher one. That can happen in a retransmission
-    /// (protocol.md §3.3).
+    /// (docs/internals/protocol/sessions.md).
     pub(super) fn advance_first_unacked(&mut self, header: &Header) {
         if let (Some(head), Some(new)) = (&mut self.head, header.extensions.session)
             && let Some(session) = &mut head.extensions.session

@@ -48,8 +48,8 @@ pub enum Via {
 pub enum ServerEvent<'a> {
     /// A complete request.
     Request(IncomingRequest<'a>),
-    /// A request that was refused for its length. The caller decides whether to answer it with
-    /// TOO LARGE.
+    /// A request that was refused for its length. The caller decides whether to answer it with TOO
+    /// LARGE.
     TooLong(TooLongRequest<'a>),
     /// Another server reports an answered request. Only gateways and routers receive this, not
     /// servers behind them.

@@ -36,9 +36,9 @@ use acknowledged::Acknowledged;
 ///
 /// [`handle_datagram`](Self::handle_datagram) returns at most one event for each datagram. After
 /// that call, and after `acknowledge`, call [`poll_transmit`](Self::poll_transmit) until it returns
-/// `None`. Call `handle_timeout` at the time that [`next_timeout`](Self::next_timeout) returns. Send
-/// packets from the port that receives unicast requests (protocol.md §3.1). Time must not run
-/// backwards.
+/// `None`. Call `handle_timeout` at the time that [`next_timeout`](Self::next_timeout) returns.
+/// Send packets from the port that receives unicast requests
+/// (docs/internals/protocol/wire.md#header). Time must not run backwards.
 ///
 /// # Multi-packet requests
 ///
@@ -55,8 +55,8 @@ use acknowledged::Acknowledged;
 /// id sooner if both its request and a later request from the same host are complete.
 ///
 /// For a request that belongs to a session, the server lists the missing packets in an ACK
-/// (protocol.md §3.2). It does so when the last packet arrives while others are missing, and when
-/// the client asks.
+/// (docs/internals/protocol/wire.md#multi-packet-messages). It does so when the last packet arrives
+/// while others are missing, and when the client asks.
 ///
 /// The caller has to recognise duplicates of complete requests.
 #[derive(Debug)]
@@ -108,9 +108,9 @@ impl Server {
     /// Processes a datagram from `from`, and returns what the caller has to handle, if anything. No
     /// input causes a panic.
     ///
-    /// `now` may be the time at which the datagram has arrived in its socket, even if that is before
-    /// the time of an earlier call. Pass each `datagram` only once: if it completes a multi-packet
-    /// request, it receives the header extensions of that request.
+    /// `now` may be the time at which the datagram has arrived in its socket, even if that is
+    /// before the time of an earlier call. Pass each `datagram` only once: if it completes a
+    /// multi-packet request, it receives the header extensions of that request.
     #[inline]
     pub fn handle_datagram<'a>(
         &mut self,
@@ -313,7 +313,8 @@ impl Server {
 
         match self.reassembler.assemble(self.now, from, header, body) {
             Ok(Progress::Complete(message, began)) => {
-                // A client sends each packet to the group first, so that copy completes the request.
+                // A client sends each packet to the group first, so that copy completes the
+                // request.
                 let has_unicast = self.unicast_part.take_if(|part| *part == (from, header.rid)).is_some();
                 let via = if has_unicast && message.extensions.session.is_some() { Via::Unicast } else { via };
 

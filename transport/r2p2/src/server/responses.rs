@@ -1,5 +1,5 @@
 //! Multi-packet responses, kept so that their clients can pull (request) the remaining or lost
-//! packets (protocol.md §3.2).
+//! packets (docs/internals/protocol/wire.md#multi-packet-messages).
 
 use std::collections::BTreeMap;
 
@@ -10,7 +10,8 @@ use crate::Shares;
 use crate::message::{MessageHead, TooLong, write_chosen_packets};
 use crate::wire::{Extensions, Pull, UNASKED_PACKETS};
 
-/// Default limit on the bytes of all kept responses. A reply of a replicated service has at most 16 MiB.
+/// Default limit on the bytes of all kept responses. A reply of a replicated service has at most 16
+/// MiB.
 pub const RESPONSE_BYTES_MAX: usize = 64 << 20;
 
 /// Bytes of overhead that each kept response counts in addition to its body: its head, and its
@@ -27,9 +28,9 @@ const RESPONSE_COST: usize = 512;
 /// [`pull`](Self::pull). All other responses are emitted in full.
 ///
 /// A kept response is dropped once a later kept response of its session shows that the client has
-/// acknowledged it. When the total exceeds [its limit](Self::with_limit), the least recently used response
-/// is evicted, and its client retransmits the request. Eviction prefers the client credentials
-/// whose responses take at least an average share of the bytes.
+/// acknowledged it. When the total exceeds [its limit](Self::with_limit), the least recently used
+/// response is evicted, and its client retransmits the request. Eviction prefers the client
+/// credentials whose responses take at least an average share of the bytes.
 #[derive(Debug)]
 pub struct Responses {
     packet_max: usize,
@@ -86,7 +87,8 @@ impl Responses {
         Self { bytes_max, ..self }
     }
 
-    /// Answers the request `rid`. The arguments are those of [`write_response`](super::write_response).
+    /// Answers the request `rid`. The arguments are those of
+    /// [`write_response`](super::write_response).
     ///
     /// # Errors
     ///
@@ -139,8 +141,8 @@ impl Responses {
         self.bytes.total()
     }
 
-    /// Returns the number of stored responses that were evicted to keep their total size within
-    /// the limit.
+    /// Returns the number of stored responses that were evicted to keep their total size within the
+    /// limit.
     pub const fn evicted(&self) -> u64 {
         self.evicted
     }

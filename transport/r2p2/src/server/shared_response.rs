@@ -1,4 +1,5 @@
-//! Collects the replies to the operations of a bundle in one packet (protocol.md §3.8).
+//! Collects the replies to the operations of a bundle in one packet
+//! (docs/internals/protocol/bundles.md).
 
 use bytes::Bytes;
 

@@ -1,5 +1,5 @@
 //! The FEEDBACK extension *answered*, which numbers a server's answered requests so that lost and
-//! duplicated packets do no harm (protocol.md §9).
+//! duplicated packets do no harm (docs/internals/protocol/flow-control.md).
 
 use bytes::Bytes;
 

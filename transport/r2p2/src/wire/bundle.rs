@@ -1,4 +1,4 @@
-//! Bundles: several operations of one session in one packet (protocol.md §3.8).
+//! Bundles: several operations of one session in one packet (docs/internals/protocol/bundles.md).
 //!
 //! The body of a request or a response with the extension *bundle* is a list of items. Numbers are
 //! in network byte order.

@@ -21,10 +21,10 @@ pub enum ParseError {
         /// Length of the packet in bytes.
         len: usize,
     },
-    /// The message type is not one of protocol.md §3.1.
+    /// The message type is not one of docs/internals/protocol/wire.md#header.
     #[error("unknown message type {0}")]
     UnknownType(u8),
-    /// The policy is not one of protocol.md §3.1.
+    /// The policy is not one of docs/internals/protocol/wire.md#header.
     #[error("unknown policy {0}")]
     UnknownPolicy(u8),
     /// The packet has flags that are not defined.

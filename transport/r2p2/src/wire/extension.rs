@@ -1,4 +1,4 @@
-//! Typed extensions between header and body (protocol.md §3.3).
+//! Typed extensions between header and body (docs/internals/protocol/sessions.md).
 
 use std::fmt;
 use std::time::Duration;
@@ -268,7 +268,8 @@ impl Extensions {
 
     /// Returns the header extensions for an ACK or DROP packet that answers a request with these
     /// extensions. If the client has a key, the result identifies that request. A replayed ACK or
-    /// DROP then cannot affect another request with the same request id (protocol.md §3.5).
+    /// DROP then cannot affect another request with the same request id
+    /// (docs/internals/protocol/keys.md).
     pub fn echo(&self) -> Self {
         let key = self.key.and_then(|key| ClientKey::of_reply(key.number));
         // Without a key anyone can write a DROP, so the session would only add bytes.

@@ -5,7 +5,7 @@ use std::fmt;
 use super::packet::field;
 use super::{Extensions, HEADER_LEN, HEADER_LEN_MAX, MAGIC, Packet, ParseError};
 
-/// Type of a message (protocol.md §3.1).
+/// Type of a message (docs/internals/protocol/wire.md#header).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[repr(u8)]
 pub enum MessageType {
@@ -25,11 +25,12 @@ pub enum MessageType {
     RaftReply,
     /// Message between servers that expects no reply.
     RaftMessage,
-    /// Message of the service to a client, which has not asked for it (protocol.md §5.10).
+    /// Message of the service to a client, which has not asked for it
+    /// (docs/internals/protocol/services.md#events).
     Event,
 }
 
-/// How gateways and routers handle a request (protocol.md §3.1).
+/// How gateways and routers handle a request (docs/internals/protocol/wire.md#header).
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 #[repr(u8)]
 pub enum Policy {
@@ -41,7 +42,8 @@ pub enum Policy {
     /// The request goes to a group of replicas, which orders it in its log.
     Replicated,
     /// Like `Replicated`, and the client expects the request to be read-only. Servers treat that as
-    /// a hint and never rely on it (protocol.md §6.3).
+    /// a hint and never rely on it
+    /// (docs/internals/protocol/invariants.md#the-service-classifies-requests).
     ReplicatedNoSideEffects,
 }
 
@@ -120,8 +122,8 @@ impl Header {
     }
 
     /// Returns whether the client waits for an ACK before it sends the remaining packets
-    /// (protocol.md §3.2). That is the case for the first packet of a multi-packet request without
-    /// `no_handshake`.
+    /// (docs/internals/protocol/wire.md#multi-packet-messages). That is the case for the first
+    /// packet of a multi-packet request without `no_handshake`.
     pub const fn wants_ack(&self) -> bool {
         matches!(self.kind, MessageType::Request) && self.first && !self.last && !self.extensions.no_handshake
     }

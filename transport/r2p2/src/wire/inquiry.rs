@@ -1,5 +1,5 @@
 //! The inquiry, with which a client asks which packets of its request are missing, and the ACK that
-//! names them (protocol.md §3.2).
+//! names them (docs/internals/protocol/wire.md#multi-packet-messages).
 //!
 //! An inquiry is a request of one packet with the rid and the session of the long request. Its
 //! extension *entry index* is the client's time in ns, and its body the number of packets as u16.
@@ -22,7 +22,8 @@ const PULLS_MAX: usize = 32;
 /// the head of that request, and `packets` its number of packets.
 pub(crate) fn write_inquiry(request: &MessageHead, now: Instant, packets: u16) -> Bytes {
     let Extensions { session, cluster, .. } = request.extensions;
-    // The wrong digest keeps a receiver that knows no inquiries from taking this one for the request.
+    // The wrong digest keeps a receiver that knows no inquiries from taking this one for the
+    // request.
     let (entry_index, digest) = (Some(now.as_nanos()), Some(Digest(0)));
     let extensions = Extensions { session, cluster, entry_index, digest, ..Extensions::default() };
     write_control(MessageType::Request, request.policy, request.rid, extensions, &packets.to_be_bytes())

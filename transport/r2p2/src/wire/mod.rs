@@ -1,4 +1,5 @@
-//! The wire format (protocol.md §3): views and values of headers, extensions and control packets.
+//! The wire format (docs/internals/protocol/wire.md): views and values of headers, extensions and
+//! control packets.
 //!
 //! [`Packet`] is a view of received bytes. [`Header`] is the value of everything in front of the
 //! body. Parsing accepts any bytes and returns a named reason for a refusal ([`ParseError`]).

@@ -1,5 +1,5 @@
-//! The FEEDBACK extension *nodes*: nodes tell a gateway which nodes their group has (protocol.md
-//! §9).
+//! The FEEDBACK extension *nodes*: nodes tell a gateway which nodes their group has
+//! (docs/internals/protocol/flow-control.md).
 
 use bytes::Bytes;
 

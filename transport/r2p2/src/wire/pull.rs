@@ -1,4 +1,5 @@
-//! The pull, with which a client asks for packets of a long response (protocol.md §3.2).
+//! The pull, with which a client asks for packets of a long response
+//! (docs/internals/protocol/wire.md#multi-packet-messages).
 
 /// Number of packets at the start of a long response that a server sends without being asked, if
 /// the client has a session. The client must request (pull) the remaining packets, and any that

@@ -1,5 +1,5 @@
 //! The selective acknowledgement (SACK), in which a client states which messages of the service it
-//! lacks (protocol.md §5.10).
+//! lacks (docs/internals/protocol/services.md#events).
 
 use std::ops::Range;
 
@@ -47,8 +47,8 @@ impl Sack {
     /// `LEN_MAX` and is truncated.
     pub const GAPS_MAX: usize = Self::LEN_MAX / 2;
 
-    /// Encodes the SACK in at most `len_max` bytes, but at least [`LEN_MIN`](Self::LEN_MIN). If
-    /// a gap does not fit, the encoded SACK covers only the messages before that gap.
+    /// Encodes the SACK in at most `len_max` bytes, but at least [`LEN_MIN`](Self::LEN_MIN). If a
+    /// gap does not fit, the encoded SACK covers only the messages before that gap.
     pub fn emit(&self, len_max: usize) -> Bytes {
         let room = len_max.min(Self::LEN_MAX).saturating_sub(Self::LEN_MIN);
         let (mut gaps, mut newest, mut from) = (Vec::new(), self.newest, self.taken + 1);

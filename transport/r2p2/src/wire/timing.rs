@@ -1,4 +1,5 @@
-//! The extension *timing*, which carries the signals of congestion control (protocol.md §9).
+//! The extension *timing*, which carries the signals of congestion control
+//! (docs/internals/protocol/flow-control.md).
 
 use std::fmt;
 use std::time::Duration;
@@ -125,8 +126,8 @@ impl Timing {
         Duration::from_micros(self.micros as u64)
     }
 
-    /// Returns the time for which the server of a response has held the request, from its first packet
-    /// on. More than 67 s count as 67 s.
+    /// Returns the time for which the server of a response has held the request, from its first
+    /// packet on. More than 67 s count as 67 s.
     #[inline]
     pub const fn held(self) -> Duration {
         Duration::from_micros((self.micros & HELD_MAX) as u64)

@@ -12,8 +12,8 @@ use crate::output::{Failure, read_stdin, say_value};
 
 /// Send one request to the cluster, and print the reply.
 ///
-/// Requests and replies are JSON if the service has that form, and otherwise bytes. An enum
-/// variant without fields and a string may be written without quotes.
+/// Requests and replies are JSON if the service has that form, and otherwise bytes. An enum variant
+/// without fields and a string may be written without quotes.
 ///
 /// The request is executed at most once, even if it has to be retransmitted. If there is no reply
 /// in time, the outcome is unknown, and the command says so.

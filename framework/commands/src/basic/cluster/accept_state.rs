@@ -17,11 +17,11 @@ const MEMBER_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Choose the node whose state is right, if the replicas differ and cannot decide that.
 ///
-/// That happens if no majority agrees, or if a replica differs from a majority with another program.
+/// That happens if no majority agrees, or if a replica differs from a majority with another
+/// program.
 ///
-/// The node becomes the leader, and the other replicas replace their states by a snapshot of it.
-/// To keep their states for an investigation, first run `hovercraft cluster backup --from` for
-/// each.
+/// The node becomes the leader, and the other replicas replace their states by a snapshot of it. To
+/// keep their states for an investigation, first run `hovercraft cluster backup --from` for each.
 ///
 /// The command does not overrule a majority. To continue from a replica that differs from one, stop
 /// the other nodes and run `hovercraft cluster recover`.

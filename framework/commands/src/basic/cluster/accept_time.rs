@@ -20,8 +20,8 @@ const MEMBER_TIMEOUT: Duration = Duration::from_millis(500);
 /// goes back by itself. This command overrides both. So first check `date` on the machines of the
 /// nodes.
 ///
-/// If the time goes forward, data that the service keeps until a time of day may expire. If it
-/// goes back, data that was written under the wrong time lives that much longer. Timers, leases and
+/// If the time goes forward, data that the service keeps until a time of day may expire. If it goes
+/// back, data that was written under the wrong time lives that much longer. Timers, leases and
 /// fencing tokens are not affected.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Exit code 1 if the change is not complete within the timeout.\n\n\

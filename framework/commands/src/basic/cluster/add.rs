@@ -15,9 +15,9 @@ use crate::reports::members::{self, name};
 /// Add a node to the cluster before it is started. It joins as a learner and becomes a voter when
 /// it has caught up.
 ///
-/// The addresses of the node are read from the configuration, which must list it with `join =
-/// true`, or given as options. The node takes its place when it runs without data. This command
-/// is optional for a node with `join = true` or --join, which asks to be added by itself.
+/// The addresses of the node are read from the configuration, which must list it with
+/// `join = true`, or given as options. The node takes its place when it runs without data. This
+/// command is optional for a node with `join = true` or --join, which asks to be added by itself.
 #[derive(clap::Args, Debug)]
 #[command(
     after_help = "Exit code 1 if the cluster refuses: the node id or an address is in use, or the group is full.\n\n\

@@ -74,7 +74,8 @@ impl ArchiveArgs {
         }
     }
 
-    /// Loads the configuration and the keys, and starts to handle Ctrl-C so that no temporary files remain.
+    /// Loads the configuration and the keys, and starts to handle Ctrl-C so that no temporary files
+    /// remain.
     pub(super) fn reader(&self) -> Result<Reader, Failure> {
         // A service reports trouble with its resources only in the log.
         crate::logging::subscribe(tracing::Level::WARN.into());
@@ -188,8 +189,8 @@ pub(super) fn lock(directory: &Path) -> Result<Box<dyn Debug + Send>, Failure> {
     })
 }
 
-/// Deletes the files in `directory` that no recovery within the last `keep` needs. `cluster` is the one
-/// that is being backed up, if that is known.
+/// Deletes the files in `directory` that no recovery within the last `keep` needs. `cluster` is the
+/// one that is being backed up, if that is known.
 pub(super) fn prune(directory: &Path, keep: Duration, cluster: Option<ClusterId>) -> Result<(), StorageError> {
     let cutoff = UnixTime::EPOCH + now().since(UnixTime::EPOCH).saturating_sub(keep);
     Archive::list(&files(), directory)?.prune(cutoff, cluster)

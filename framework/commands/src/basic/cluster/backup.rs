@@ -42,8 +42,8 @@ use crate::progress::ProgressBar;
         hovercraft cluster backup ./archive --follow --keep 14d"
 )]
 pub(super) struct Args {
-    /// Directory for the backup. It may be new, or contain earlier backups, which are all kept. Only
-    /// one backup at a time can write to it.
+    /// Directory for the backup. It may be new, or contain earlier backups, which are all kept.
+    /// Only one backup at a time can write to it.
     #[arg(value_name = "DIRECTORY")]
     directory: PathBuf,
     /// Node to read from [default: the leader].
@@ -61,7 +61,8 @@ pub(super) struct Args {
     /// 12h. The newest backup always stays.
     #[arg(long, value_name = "DURATION", value_parser = parse_period)]
     keep: Option<Duration>,
-    /// Serve the archive's metrics, /livez and /readyz over HTTP at this address, such as 0.0.0.0:7408.
+    /// Serve the archive's metrics, /livez and /readyz over HTTP at this address, such as
+    /// 0.0.0.0:7408.
     #[arg(long, value_name = "ADDRESS", requires = "follow")]
     metrics: Option<Address>,
     #[command(flatten)]

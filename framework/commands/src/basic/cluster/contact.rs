@@ -52,7 +52,8 @@ impl Contact {
 }
 
 impl Drop for Contact {
-    /// Warns if the command had a choice, because the cluster with a leader may be an abandoned one.
+    /// Warns if the command had a choice, because the cluster with a leader may be an abandoned
+    /// one.
     fn drop(&mut self) {
         if let Some((cluster, address)) = self.operator.ignored_cluster() {
             tell(format_args!(

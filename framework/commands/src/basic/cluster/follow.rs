@@ -1,4 +1,5 @@
-//! `hovercraft cluster backup --follow`: drives an [`Archiver`], and takes its bases on another thread.
+//! `hovercraft cluster backup --follow`: drives an [`Archiver`], and takes its bases on another
+//! thread.
 
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -42,7 +43,8 @@ pub(super) fn run(
 
     let bases =
         Bases { config: contact.config.clone(), directory: directory.to_owned(), timeout: contact.timeout, keep };
-    // The disk may be too full for the first segment. No cluster is known yet, so each keeps its newest base.
+    // The disk may be too full for the first segment. No cluster is known yet, so each keeps its
+    // newest base.
     bases.prune(None);
 
     let mut config = ArchiverConfig::default();
@@ -98,8 +100,8 @@ enum Done {
 enum Depth {
     /// That none is missing.
     Names,
-    /// Also their checksums and signatures. That is too costly to repeat, but it follows each start, and
-    /// so each step of a key rotation.
+    /// Also their checksums and signatures. That is too costly to repeat, but it follows each
+    /// start, and so each step of a key rotation.
     Contents,
 }
 

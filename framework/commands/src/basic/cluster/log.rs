@@ -25,8 +25,8 @@ use crate::output::{Failure, has_stdout_failed, say, say_bytes, tell};
 ///
 /// With a filter, it prints each write and each change of settings or members as a line of JSON.
 ///
-/// Only execution shows whether a write took effect, so the command replays the entries. It needs no
-/// cluster, but the binary of the nodes.
+/// Only execution shows whether a write took effect, so the command replays the entries. It needs
+/// no cluster, but the binary of the nodes.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Exit code 1 if some of the requested entries are missing or cannot be replayed.\n\n\
     Examples:\n  \
@@ -98,7 +98,8 @@ fn list_ranges(histories: &[History], as_json: bool) -> Result<ExitCode, Failure
     Ok(ExitCode::SUCCESS)
 }
 
-/// Prints the selected entries that can be replayed. Returns the failure for the first gap among them.
+/// Prints the selected entries that can be replayed. Returns the failure for the first gap among
+/// them.
 fn print_history(history: &History, filter: &Filter, reader: &Reader) -> Result<Option<Failure>, Failure> {
     let cluster = history.cluster();
     let ranges = history.ranges();

@@ -1,5 +1,5 @@
-//! `hovercraft cluster`: changes the members and settings of a cluster. One file per
-//! subcommand; their shared parts are in [`contact`].
+//! `hovercraft cluster`: changes the members and settings of a cluster. One file per subcommand;
+//! their shared parts are in [`contact`].
 
 mod accept_state;
 mod accept_time;

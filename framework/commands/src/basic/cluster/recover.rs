@@ -24,8 +24,8 @@ const OTHERS_TIMEOUT: Duration = Duration::from_millis(50);
 ///
 /// The node begins a new cluster, without the other nodes. A majority of them could continue as the
 /// old cluster, so keep them off. Keep their data directories too, until you are sure that nothing
-/// is missing. Then start them with empty directories, and add them with `hovercraft cluster add` or
-/// --join.
+/// is missing. Then start them with empty directories, and add them with `hovercraft cluster add`
+/// or --join.
 ///
 /// If no node has data any more, use `hovercraft cluster restore` with a backup. Without a backup,
 /// `hovercraft cluster init` begins an empty cluster.

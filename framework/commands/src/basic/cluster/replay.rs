@@ -19,10 +19,11 @@ use crate::progress::ProgressBar;
 /// Write a backup of the state that the cluster had at any point of an archive.
 ///
 /// The command needs no cluster. It loads a base backup into the service, executes the archived
-/// entries after it, and compares the state with each hash that the nodes agreed on. The result is an
-/// ordinary backup, for `hovercraft call --backup` or `hovercraft cluster restore`.
+/// entries after it, and compares the state with each hash that the nodes agreed on. The result is
+/// an ordinary backup, for `hovercraft call --backup` or `hovercraft cluster restore`.
 ///
-/// Use the binary of the nodes. It needs as much memory as a node, and tables need disk space in TMPDIR.
+/// Use the binary of the nodes. It needs as much memory as a node, and tables need disk space in
+/// TMPDIR.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Exit code 1 if the point cannot be reached. No backup is written then.\n\n\
     Examples:\n  \
@@ -55,7 +56,8 @@ pub(super) fn run(args: &Args) -> Result<ExitCode, Failure> {
     let archive = args.archive.list()?;
     let history = match args.archive.select(&archive)? {
         [only] => only,
-        // The newest cluster may be the worthless one, for example after an accidental `cluster init`.
+        // The newest cluster may be the worthless one, for example after an accidental
+        // `cluster init`.
         several => {
             return Err(Failure::new("the archive has several clusters, so nothing was written")
                 .means(format!("Every restore and recovery starts a new one:\n{}", range_table(several)))

@@ -11,8 +11,8 @@ use crate::output::Failure;
 /// Skip a log entry on which the service panics.
 ///
 /// No node executes the entry, and its client receives an error. The cluster refuses this if a node
-/// has executed the entry, or may have done so. The logs of the nodes name the entry. An entry
-/// that changes the version of the service cannot be skipped.
+/// has executed the entry, or may have done so. The logs of the nodes name the entry. An entry that
+/// changes the version of the service cannot be skipped.
 ///
 /// If several operations share the entry, only the one that has panicked is skipped. Repeat the
 /// command if the service then panics on another one.

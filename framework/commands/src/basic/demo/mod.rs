@@ -30,11 +30,11 @@ use crate::requests::missing_requests;
 
 /// Run a cluster on this machine, kill its leader under load, and check that nothing was lost.
 ///
-/// Concurrent clients use the replicated service. Under this load the demo kills the
-/// aggregator with kill -9, starts a new one, and then kills the leader with kill -9. Afterwards it
-/// checks the recorded operations of all clients. First, there must be one order of all operations
-/// that explains every reply (linearizability). Second, every acknowledged write must have been
-/// executed exactly once.
+/// Concurrent clients use the replicated service. Under this load the demo kills the aggregator
+/// with kill -9, starts a new one, and then kills the leader with kill -9. Afterwards it checks the
+/// recorded operations of all clients. First, there must be one order of all operations that
+/// explains every reply (linearizability). Second, every acknowledged write must have been executed
+/// exactly once.
 #[derive(clap::Args, Debug)]
 #[command(
     after_help = "Exit code 0 only if every check passes. Needs no privileges, and leaves only its report on disk.\n\n\
@@ -256,7 +256,8 @@ impl<'a> Run<'a> {
         })
     }
 
-    /// Waits until the deadline, or until `done` returns true. Fails if this program is asked to end.
+    /// Waits until the deadline, or until `done` returns true. Fails if this program is asked to
+    /// end.
     fn wait_until(&self, deadline: Instant, mut done: impl FnMut() -> bool) -> Result<(), Failure> {
         while !done() && self.clock.now() < deadline {
             if self.events.wait(PACE.min(deadline.since(self.clock.now()))) == Some(Event::Stop) {
@@ -302,8 +303,8 @@ impl<'a> Run<'a> {
         Ok(())
     }
 
-    /// Kills the leader, and waits until the cluster answers again. Returns the killed node, the time
-    /// at which the signal was sent, and the time at which the process was gone.
+    /// Kills the leader, and waits until the cluster answers again. Returns the killed node, the
+    /// time at which the signal was sent, and the time at which the process was gone.
     fn kill_the_leader(&mut self) -> Result<(u16, Instant, Instant), Failure> {
         let (clock, progress, answered) = (self.clock, self.progress, self.clients.total());
         progress.tell(format_args!("{} operations answered so far", grouped(answered)));

@@ -26,7 +26,7 @@ const NAMES_TIMEOUT: Duration = Duration::from_secs(30);
 ///
 /// All nodes and clients of a cluster use the same configuration. A node with data continues from
 /// it. A node without data, as after every restart in memory mode, waits until its cluster adds it
-/// again (docs/internals/protocol.md §7.5). A new cluster begins only with
+/// again (docs/internals/protocol/restart.md). A new cluster begins only with
 /// `hovercraft cluster init`.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Logs go to stderr. RUST_LOG sets the level, such as RUST_LOG=debug [default: info].\n\n\
@@ -43,9 +43,9 @@ pub(crate) struct Args {
     /// Id of this node in the configuration, 1 to 255.
     #[arg(long, value_name = "ID", value_parser = clap::value_parser!(u16).range(1..))]
     id: u16,
-    /// If the node has no data, ask to be added even if the cluster does not list it at this address.
-    /// The node receives a copy of the state, and becomes a voter when it has caught up. The same as
-    /// `join = true` for the node in the configuration.
+    /// If the node has no data, ask to be added even if the cluster does not list it at this
+    /// address. The node receives a copy of the state, and becomes a voter when it has caught up.
+    /// The same as `join = true` for the node in the configuration.
     #[arg(long)]
     join: bool,
     /// Continue although replaying the log gives different replies than before, for example after a

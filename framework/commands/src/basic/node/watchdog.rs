@@ -23,8 +23,8 @@ pub(super) struct Watchdog {
 
 impl Watchdog {
     /// Starts reporting the node's readiness and liveness to systemd. The unit counts as started
-    /// once the node is ready, meaning that it may vote and has the committed data. `systemctl
-    /// restart` waits until then.
+    /// once the node is ready, meaning that it may vote and has the committed data.
+    /// `systemctl restart` waits until then.
     ///
     /// While the node waits for other nodes or for `cluster init`, or restarts to repair its data,
     /// neither systemd's start timeout nor its watchdog kills it. A new process would not help.

@@ -10,9 +10,9 @@ use serde_json::{Value, json};
 use super::survey::{NoStatus, NodeReply, RoleReply, Survey};
 use crate::reports::{REPLIES, counter, members, quota_to_json};
 
-/// Describes the cluster. `nodes` has every process that was asked, and `members` has the membership
-/// with the state of each member. Unreported values are `null` or an empty list. `problem`
-/// says why the command fails, if it does.
+/// Describes the cluster. `nodes` has every process that was asked, and `members` has the
+/// membership with the state of each member. Unreported values are `null` or an empty list.
+/// `problem` says why the command fails, if it does.
 pub(super) fn all(config: &Path, survey: &Survey, roles: &[RoleReply], problem: Option<&str>) -> Value {
     let mut json = match survey.members() {
         Some(all) => {

@@ -28,8 +28,8 @@ use crate::place::find_config;
 /// cluster, the command shows only the members.
 ///
 /// The epoch rises with each change of the members. A `voter` counts in every majority; a `learner`
-/// receives the log and has no vote. While a change is in progress, majorities of the old and of the
-/// new voters are needed: `joining` counts only in the new one, `leaving` only in the old one.
+/// receives the log and has no vote. While a change is in progress, majorities of the old and of
+/// the new voters are needed: `joining` counts only in the new one, `leaving` only in the old one.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Columns:\n  \
         first, last      indexes of the first and the last entry in the log\n  \
@@ -59,7 +59,8 @@ pub(crate) struct Args {
     /// Print everything as one JSON object.
     #[arg(long)]
     json: bool,
-    /// Also print the queues of each node, all addresses of the members, and the cluster's settings.
+    /// Also print the queues of each node, all addresses of the members, and the cluster's
+    /// settings.
     #[arg(long, short)]
     verbose: bool,
     /// Print all counters, and not only those of dropped packets and requests.

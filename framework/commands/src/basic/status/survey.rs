@@ -94,7 +94,8 @@ impl Survey {
             }
         }
 
-        // An overview takes the first report of a node, and a former incarnation may still be running.
+        // An overview takes the first report of a node, and a former incarnation may still be
+        // running.
         let mut reports: Vec<StatusReport> = self.reports().cloned().collect();
         reports.sort_by_key(|report| !all.keys().any(|id| is_from(report, *id)));
         self.overview = Some(Overview::new(members, reports));
@@ -126,7 +127,8 @@ impl Survey {
         self.nodes.iter().filter_map(|node| node.status.as_ref().ok())
     }
 
-    /// The reports without those of other clusters, whose terms and leaders say nothing about this one.
+    /// The reports without those of other clusters, whose terms and leaders say nothing about this
+    /// one.
     pub(super) fn own_reports(&self) -> impl Iterator<Item = &StatusReport> {
         self.reports().filter(move |report| !self.is_foreign(report))
     }
@@ -141,7 +143,8 @@ impl Survey {
         self.overview.as_ref().map(Overview::members)
     }
 
-    /// Returns the report of a member. Another node, incarnation or cluster may answer at its address.
+    /// Returns the report of a member. Another node, incarnation or cluster may answer at its
+    /// address.
     pub(super) fn report_of(&self, id: MemberId) -> Option<&StatusReport> {
         self.overview.as_ref()?.status(id.node()).filter(|report| is_from(report, id))
     }
@@ -181,7 +184,8 @@ impl Survey {
         }
     }
 
-    /// Returns why the members are not ready, as `cluster wait` does, and then why other nodes are not.
+    /// Returns why the members are not ready, as `cluster wait` does, and then why other nodes are
+    /// not.
     pub(super) fn unready(&self) -> Vec<String> {
         let mut reasons = self.overview.as_ref().map(|overview| overview.unready(None)).unwrap_or_default();
         let is_member = |node: &NodeReply| self.members().is_some_and(|all| all.membership.of_node(node.id).is_some());

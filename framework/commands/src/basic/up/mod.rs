@@ -22,9 +22,9 @@ use crate::processes::{self, Event, Events, NodeCommand, Process, Role};
 /// Start a cluster on this machine, and keep it running until Ctrl-C.
 ///
 /// Each node is a separate process. When the cluster is ready, one line on stdout lists its
-/// addresses and processes. `hovercraft call`, `hovercraft status` and `hovercraft cluster` find the
-/// cluster without options. Without --data, all state is kept in memory, and everything is removed
-/// at the end.
+/// addresses and processes. `hovercraft call`, `hovercraft status` and `hovercraft cluster` find
+/// the cluster without options. Without --data, all state is kept in memory, and everything is
+/// removed at the end.
 #[derive(clap::Args, Debug)]
 #[command(after_help = "Examples:\n  \
         hovercraft up                              3 nodes\n  \
@@ -46,8 +46,8 @@ pub(crate) struct Args {
     #[command(flatten)]
     service: ServiceArgs,
     /// Start the nodes with another program, such as `./book`. `{config}` and `{id}` in the command
-    /// stand for the configuration and the id of a node; without them, the arguments `node --config
-    /// FILE --id ID` are added.
+    /// stand for the configuration and the id of a node; without them, the arguments
+    /// `node --config FILE --id ID` are added.
     #[arg(long, value_name = "COMMAND", value_parser = NodeCommand::parse, conflicts_with = "app")]
     exec: Option<NodeCommand>,
     /// Directory for the configuration and the logs while the cluster runs [default: one in the

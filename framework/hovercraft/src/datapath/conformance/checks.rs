@@ -166,7 +166,8 @@ fn a_datagram_that_cannot_be_sent_affects_no_other(bench: &Bench) {
     send(&mut *left, &[closed, Address::new(open.ip(), 0), open], numbered(10));
     assert!(contents(&bench.receive(&mut *right, FIRST, 10)) == numbered(10), "the other datagrams have changed");
 
-    // Only one batch is in flight at a time, because two batches may reach different receive queues.
+    // Only one batch is in flight at a time, because two batches may reach different receive
+    // queues.
     let errors = left.counters(FIRST).transmit_errors;
     send(&mut *left, &[open], [vec![0; DATAGRAM_MAX + 1], vec![10; 10]]);
     assert_eq!(contents(&bench.receive(&mut *right, FIRST, 1)), [[10; 10]], "the datagram after one that is too large");
@@ -264,7 +265,8 @@ fn waits_report_a_socket_until_it_is_empty(bench: &Bench) {
     let mut other = bench.open(SocketOptions::default());
     for mut datapath in bench.each_spin() {
         let to = [datapath.local_address(FIRST)];
-        // A datapath that bypasses the kernel receives its own datagrams on another path than those of others.
+        // A datapath that bypasses the kernel receives its own datagrams on another path than those
+        // of others.
         (0..3).for_each(|_| send(&mut *datapath, &to, [vec![1]]));
         take_one_by_one(bench, &mut *datapath, 3);
         (0..3).for_each(|_| send(&mut *other, &to, [vec![1]]));

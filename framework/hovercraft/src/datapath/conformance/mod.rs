@@ -10,8 +10,8 @@
 //! The checks open several datapaths in this process, and send between them. They expect that a few
 //! hundred short datagrams arrive without loss. None of them measures speed.
 //!
-//! Datagrams within one host never reach a network card. So a datapath that bypasses the kernel needs
-//! [a second host](Suite::second_host).
+//! Datagrams within one host never reach a network card. So a datapath that bypasses the kernel
+//! needs [a second host](Suite::second_host).
 
 mod bench;
 mod checks;
@@ -62,9 +62,10 @@ impl Suite {
     /// Puts the receivers of the checks on a second host, so that their datagrams cross a link.
     ///
     /// That host has the address `ip`, and opens its datapaths with `provider`. It is usually a
-    /// network namespace. The suite creates its sockets and datapaths on new threads, and calls `enter`
-    /// first on each of them. `enter` moves its thread to the host, or panics. Afterwards the datapaths
-    /// are used by threads of the first host, which is that of the thread that calls [`run`](Self::run).
+    /// network namespace. The suite creates its sockets and datapaths on new threads, and calls
+    /// `enter` first on each of them. `enter` moves its thread to the host, or panics. Afterwards
+    /// the datapaths are used by threads of the first host, which is that of the thread that calls
+    /// [`run`](Self::run).
     ///
     /// Both hosts must be on one link. It must keep the order of datagrams, and flood multicast,
     /// because the checks send to a group immediately after they have joined it.

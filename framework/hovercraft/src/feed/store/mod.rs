@@ -9,8 +9,8 @@ use serde::{Deserialize, Serialize};
 use super::cursor::Cursor;
 use super::page::{Entry, Page};
 
-/// Maximum size of an encoded [`Page`] in bytes. `limits.reply_max` must be large enough for a page and
-/// the reply around it, as its default of 64 KiB does.
+/// Maximum size of an encoded [`Page`] in bytes. `limits.reply_max` must be large enough for a page
+/// and the reply around it, as its default of 64 KiB does.
 pub const PAGE_BYTES_MAX: usize = 32 << 10;
 
 /// Maximum number of events in a [`Page`].
@@ -31,7 +31,8 @@ const PAGE_HEADER_BYTES: usize = 1 + 2 + Cursor::ENCODED_BYTES_MAX;
 /// Maximum number of rows that one call deletes. Trimming a page therefore leaves none.
 const DELETES_MAX: u64 = PAGE_EVENTS_MAX as u64;
 
-/// Number of trimmed rows that a push deletes. It exceeds 1, so that they go faster than new ones come.
+/// Number of trimmed rows that a push deletes. It exceeds 1, so that they go faster than new ones
+/// come.
 const DELETES_PER_PUSH: u64 = 4;
 
 /// The key of the only row of `Feed::ends`.
@@ -40,12 +41,13 @@ const ENDS: u8 = 0;
 /// An ordered log of events in the state of a service, which consumers read by [`Cursor`]. See the
 /// [module documentation](super) for a service with a consumer.
 ///
-/// A feed consists of [tables](Table). So it may be larger than memory, counts against the quota, and
-/// is rolled back by a failed [transaction](crate::Context::transaction). It grows until the service
-/// calls [`trim`](Self::trim) or [`keep`](Self::keep).
+/// A feed consists of [tables](Table). So it may be larger than memory, counts against the quota,
+/// and is rolled back by a failed [transaction](crate::Context::transaction). It grows until the
+/// service calls [`trim`](Self::trim) or [`keep`](Self::keep).
 ///
 /// Make `T` an enum, because a later version of the service may append variants but not add fields:
-/// cursors hash the encoded events. For the same reason `T` must not contain a `HashMap` or `HashSet`.
+/// cursors hash the encoded events. For the same reason `T` must not contain a `HashMap` or
+/// `HashSet`.
 ///
 /// # Panics
 /// Like a [`Table`], if `T` fails to serialize a value.
@@ -54,7 +56,8 @@ const ENDS: u8 = 0;
 pub struct Feed<T> {
     /// The events by number, without gaps up to the head. The first ones may be trimmed already.
     rows: Table<u64, Row<T>>,
-    /// A table and not a plain field, so that a failed transaction restores it together with `rows`.
+    /// A table and not a plain field, so that a failed transaction restores it together with
+    /// `rows`.
     ends: Table<u8, Ends>,
 }
 
@@ -87,8 +90,9 @@ impl<T: Message> Feed<T> {
 
     /// Appends an event, and returns its cursor.
     ///
-    /// Pass the `Context` of the write or timer. The cursor covers its [token](QueryContext::token), so
-    /// an equal event that takes this number after a restore gets a different cursor.
+    /// Pass the `Context` of the write or timer. The cursor covers its
+    /// [token](QueryContext::token), so an equal event that takes this number after a restore gets
+    /// a different cursor.
     ///
     /// # Errors
     /// If no reply could carry the event, because that would block all consumers. The feed is then
@@ -117,8 +121,9 @@ impl<T: Message> Feed<T> {
         Ok(ends.head.cursor)
     }
 
-    /// Returns the events that follow `after`, up to [`PAGE_EVENTS_MAX`] and [`PAGE_BYTES_MAX`]. For a
-    /// cursor that this feed does not know, it returns [`Page::Trimmed`] or [`Page::Diverged`].
+    /// Returns the events that follow `after`, up to [`PAGE_EVENTS_MAX`] and [`PAGE_BYTES_MAX`].
+    /// For a cursor that this feed does not know, it returns [`Page::Trimmed`] or
+    /// [`Page::Diverged`].
     ///
     /// Consumers need a linearizable read. A stale replica may not have their cursor yet, and would
     /// report `Diverged`.
@@ -144,8 +149,9 @@ impl<T: Message> Feed<T> {
     /// Removes all events up to and including the one at `to`, and returns the new
     /// [`oldest`](Self::oldest) cursor.
     ///
-    /// A cursor that is already trimmed or from another history removes nothing. So an acknowledgement
-    /// may be repeated or late, and one from before a restore cannot remove unread events.
+    /// A cursor that is already trimmed or from another history removes nothing. So an
+    /// acknowledgement may be repeated or late, and one from before a restore cannot remove unread
+    /// events.
     ///
     /// The events are gone for readers immediately, however many they are. Their disk space is
     /// [reclaimed](Self::reclaim) in steps of one page.
@@ -155,11 +161,11 @@ impl<T: Message> Feed<T> {
         self.trim_to(ends, oldest)
     }
 
-    /// Removes the oldest events until the feed's [`size`](Self::size) is at most `bytes`, whether they
-    /// were read or not. Returns the new [`oldest`](Self::oldest) cursor.
+    /// Removes the oldest events until the feed's [`size`](Self::size) is at most `bytes`, whether
+    /// they were read or not. Returns the new [`oldest`](Self::oldest) cursor.
     ///
-    /// Call it after each push. One call removes at most 256 events, so a feed that is far too large
-    /// shrinks over several calls.
+    /// Call it after each push. One call removes at most 256 events, so a feed that is far too
+    /// large shrinks over several calls.
     pub fn keep(&mut self, bytes: u64) -> Cursor {
         let ends = self.ends();
         let first_offset = ends.head.offset.saturating_sub(bytes);
@@ -177,21 +183,22 @@ impl<T: Message> Feed<T> {
 
     /// Frees the space of up to 256 trimmed events, and returns whether any are left.
     ///
-    /// [`trim`](Self::trim) and [`keep`](Self::keep) do this themselves, and each push frees a few more,
-    /// so most services never call it. To get the space back soon after trimming a large backlog, call
-    /// it from a timer until it returns `false`.
+    /// [`trim`](Self::trim) and [`keep`](Self::keep) do this themselves, and each push frees a few
+    /// more, so most services never call it. To get the space back soon after trimming a large
+    /// backlog, call it from a timer until it returns `false`.
     pub fn reclaim(&mut self) -> bool {
         self.delete_trimmed(self.ends(), DELETES_MAX);
         self.rows.len() > self.len()
     }
 
-    /// Returns the cursor of the newest event, even if that is trimmed. Reading from there yields only
-    /// events that are pushed later.
+    /// Returns the cursor of the newest event, even if that is trimmed. Reading from there yields
+    /// only events that are pushed later.
     pub fn head(&self) -> Cursor {
         self.ends().head.cursor
     }
 
-    /// Returns the oldest cursor that can be read from: that of the last trimmed event, or the default.
+    /// Returns the oldest cursor that can be read from: that of the last trimmed event, or the
+    /// default.
     pub fn oldest(&self) -> Cursor {
         self.ends().oldest.cursor
     }
@@ -207,8 +214,8 @@ impl<T: Message> Feed<T> {
         self.len() == 0
     }
 
-    /// Returns the encoded size in bytes of the events that are not trimmed, plus 18 for each cursor.
-    /// The quota counts about 40 more for each event.
+    /// Returns the encoded size in bytes of the events that are not trimmed, plus 18 for each
+    /// cursor. The quota counts about 40 more for each event.
     pub fn size(&self) -> u64 {
         let ends = self.ends();
         ends.head.offset - ends.oldest.offset
@@ -241,8 +248,8 @@ impl<T: Message> Feed<T> {
         (mark.cursor == cursor).then_some(mark)
     }
 
-    /// Iterates over at most a page of rows after a known cursor. Every key in the range has a row, so
-    /// the scan never passes a tombstone.
+    /// Iterates over at most a page of rows after a known cursor. Every key in the range has a row,
+    /// so the scan never passes a tombstone.
     fn rows_after(&self, ends: Ends, after: Cursor) -> impl Iterator<Item = Row<T>> {
         let last = ends.head.cursor.number().min(after.number() + PAGE_EVENTS_MAX as u64);
         self.rows.range(after.number() + 1..=last).map(|(_, row)| row)
@@ -257,8 +264,8 @@ impl<T: Message> Feed<T> {
         oldest.cursor
     }
 
-    /// Deletes up to `count` rows of trimmed events. It computes their keys, because a scan from the
-    /// start of the table would pass the tombstones of all earlier ones.
+    /// Deletes up to `count` rows of trimmed events. It computes their keys, because a scan from
+    /// the start of the table would pass the tombstones of all earlier ones.
     fn delete_trimmed(&mut self, ends: Ends, count: u64) {
         let deleted = ends.head.cursor.number() - self.rows.len();
         let last = ends.oldest.cursor.number().min(deleted + count);
@@ -296,7 +303,8 @@ impl<T: Message> fmt::Debug for Feed<T> {
     }
 }
 
-/// An event within [`REPLY_LEVELS`] levels. If that decodes as a message, so does a reply with the event.
+/// An event within [`REPLY_LEVELS`] levels. If that decodes as a message, so does a reply with the
+/// event.
 type InReply<T> = InFourLevels<InFourLevels<T>>;
 type InFourLevels<T> = Option<Option<Option<Option<T>>>>;
 

@@ -1,5 +1,5 @@
 //! The session fields of the entries in the scheduler's window. They show whether an earlier entry
-//! may make the session table refuse a later request (protocol.md §3.3).
+//! may make the session table refuse a later request (docs/internals/protocol/sessions.md).
 
 use std::collections::VecDeque;
 

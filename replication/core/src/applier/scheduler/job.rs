@@ -141,7 +141,8 @@ impl Job {
         }
     }
 
-    /// Returns the request if it is a direct read that has seen a stale time, and so must get no reply.
+    /// Returns the request if it is a direct read that has seen a stale time, and so must get no
+    /// reply.
     pub(in crate::applier) fn take_postponed(&mut self) -> Option<DirectRead> {
         self.task.direct_read.take_if(|read| read.has_stale_reply(self.expiry))
     }
@@ -175,7 +176,8 @@ impl Job {
         }
     }
 
-    /// Returns the result of this job, if it is a local read. Call it after [`answer`](Self::answer).
+    /// Returns the result of this job, if it is a local read. Call it after
+    /// [`answer`](Self::answer).
     pub(in crate::applier) fn local_reply(&self) -> Option<LocalReply> {
         self.task.local_read.map(|id| LocalReply::of_request(id, &self.reply))
     }

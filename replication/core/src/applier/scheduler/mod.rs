@@ -1,5 +1,5 @@
-//! Executes independent requests at the same time, with the results of one thread (protocol.md
-//! §5.12).
+//! Executes independent requests at the same time, with the results of one thread
+//! (docs/internals/protocol/services.md#parallel-execution).
 //!
 //! The scheduler works like the reorder buffer of a processor:
 //!

@@ -1,4 +1,4 @@
-//! Entries with several operations (protocol.md §3.8).
+//! Entries with several operations (docs/internals/protocol/bundles.md).
 
 use prerequisites::sample;
 use r2p2::wire::{BundleWriter, Items};
@@ -167,8 +167,8 @@ fn random_log(group: &mut Group, rng: &mut SmallRng) -> Vec<Committed> {
     log
 }
 
-/// Executes the log of a seed with `apply`, and skips what panics. Returns a hash of all packets, state
-/// hashes and snapshots.
+/// Executes the log of a seed with `apply`, and skips what panics. Returns a hash of all packets,
+/// state hashes and snapshots.
 fn transcript(seed: u64, mut apply: impl FnMut(&mut Applier, Committed, &mut Transmit<'_>)) -> u64 {
     let mut group = Group::with(|config| {
         config.settings.reply_max = 240;

@@ -1,13 +1,16 @@
-//! Decides on changes of the membership, the settings and the leader (protocol.md §7.5, §7.6,
-//! §7.11, §7.12), whether an operator commands them or the leader begins them itself. Nothing here
-//! changes the node: each decision is a [`Change`], which the node carries out.
+//! Decides on changes of the membership, the settings and the leader
+//! (docs/internals/protocol/restart.md, docs/internals/protocol/membership.md#membership,
+//! docs/internals/protocol/upgrades.md#rolling-upgrade,
+//! docs/internals/protocol/upgrades.md#settings), whether an operator commands them or the leader
+//! begins them itself. Nothing here changes the node: each decision is a [`Change`], which the node
+//! carries out.
 //!
 //! [`crate::membership`] says what the next membership of a change is; this module decides when a
 //! leader proposes it.
 //!
-//! The latest entry of kind [`Settings`](crate::log::entry::EntryKind::Settings) in the log says which
-//! settings are in force, so all replicas change over at the same index. The first leader of a
-//! cluster begins with those of its configuration, and draws the id.
+//! The latest entry of kind [`Settings`](crate::log::entry::EntryKind::Settings) in the log says
+//! which settings are in force, so all replicas change over at the same index. The first leader of
+//! a cluster begins with those of its configuration, and draws the id.
 //!
 //! Every [`crate::StateMachine`] has a version. The first leader of a cluster begins with its own
 //! version. Later leaders raise it to their own when every member has stated the same program in
@@ -91,7 +94,8 @@ pub(crate) struct Changes<'a> {
     pub(crate) snapshots: &'a Snapshots,
 }
 
-/// Methods that decide on operators' commands (protocol.md §7.10).
+/// Methods that decide on operators' commands
+/// (docs/internals/protocol/membership.md#clients-and-a-group-that-changes).
 impl Changes<'_> {
     /// Decides which action a command requires. `seen` is the state that its sender has read.
     ///
@@ -161,7 +165,8 @@ impl Changes<'_> {
                 Err(ChangeError::Unknown(node_id(node)?).into())
             }
             AdminCommand::Recover(_) => {
-                // A node that has just continued alone is not elected before its new term is stored.
+                // A node that has just continued alone is not elected before its new term is
+                // stored.
                 let has_new_cluster = raft.is_leader() || seen.cluster() != self.peers.cluster();
                 let is_alone = raft.membership().members.len() == 1;
                 if is_alone && has_new_cluster { Ok(Change::None) } else { self.recover() }
@@ -234,9 +239,9 @@ impl Changes<'_> {
 
 /// Decisions on membership changes and leader transfers.
 impl Changes<'_> {
-    /// Decides the next membership change for adding `applicant` as a learner (protocol.md §7.5).
-    /// If the same node is still a member from before it lost its storage, that old member is
-    /// removed first.
+    /// Decides the next membership change for adding `applicant` as a learner
+    /// (docs/internals/protocol/restart.md). If the same node is still a member from before it lost
+    /// its storage, that old member is removed first.
     pub(crate) fn admit(&self, applicant: &Applicant) -> Result<Change, CommandError> {
         self.may_change()?;
         let Applicant { node, addresses, boot_id, after, learner, join, .. } = *applicant;
@@ -389,7 +394,8 @@ impl Changes<'_> {
         if guard!("change-during-transfer", self.raft().is_transferring())
             || !self.replica.is_term_safe()
             || guard!("change-before-own-entry", !knows_changes)
-            // The entry would advance the log time, and fire timers with tokens of the former timeline.
+            // The entry would advance the log time, and fire timers with tokens of the former
+            // timeline.
             || guard!("change-before-own-timeline", !self.is_founded())
         {
             return Err(CommandError::NotNow);
@@ -496,7 +502,8 @@ impl Changes<'_> {
         self.settings(&next)
     }
 
-    /// Returns the change that adapts the default quota to the disks of the voters, if one is needed.
+    /// Returns the change that adapts the default quota to the disks of the voters, if one is
+    /// needed.
     pub(crate) fn derive_quota(&self, own_disk_size: Option<u64>) -> Result<Change, CommandError> {
         let followers = self.must_lead()?.followers();
         let disk_size =
@@ -510,7 +517,7 @@ impl Changes<'_> {
     }
 
     /// Returns a proposal to revoke the client authentication key with the number `key`
-    /// (protocol.md §3.5). If `undo` is set, the proposal makes the key valid again.
+    /// (docs/internals/protocol/keys.md). If `undo` is set, the proposal makes the key valid again.
     ///
     /// A node refuses requests made with the key as soon as the revocation is in its log. The
     /// leader appends no such requests after that entry. Every replica ends the key's sessions when

@@ -1,4 +1,4 @@
-//! Serves executed entries to an archiver (protocol.md §7.21).
+//! Serves executed entries to an archiver (docs/internals/protocol/archive.md#archive-and-replay).
 //!
 //! The node keeps no state for it. So a slow or dead archiver costs nothing, and finds its entries
 //! compacted if it returns too late.
@@ -36,8 +36,8 @@ impl EntrySource<'_> {
         let log = self.raft.log();
         let executed = self.execution.applied();
         let is_of_cluster = self.cluster.is_complete() && log.settings_at(executed).cluster == self.cluster;
-        // The applier reports the clock with executed entries, so a node that has only loaded a snapshot
-        // may not know it. A new cluster has no clock until its first request.
+        // The applier reports the clock with executed entries, so a node that has only loaded a
+        // snapshot may not know it. A new cluster has no clock until its first request.
         let knows_clock = self.clock.is_set() || log.term_at(executed) == Some(self.raft.term());
         if !is_of_cluster || !knows_clock || log.term_at(executed).is_none() {
             return Err(AdminReply::refused(RefusalReason::Busy, "this node is still catching up"));

@@ -1,5 +1,5 @@
-//! Carries out changes of the members, the settings and the leader, whether an operator commands them
-//! or the leader begins them itself. [`Changes`] decides on them.
+//! Carries out changes of the members, the settings and the leader, whether an operator commands
+//! them or the leader begins them itself. [`Changes`] decides on them.
 
 use bytes::Bytes;
 
@@ -66,8 +66,8 @@ pub(super) fn try_change(parts: &mut Parts, decide: impl FnOnce(Changes<'_>) -> 
     _ = decide(parts.changes()).and_then(|change| carry_out(parts, change));
 }
 
-/// Proposes an entry that carries only the time, for direct reads or as the index of a snapshot. Returns
-/// whether Raft has accepted it.
+/// Proposes an entry that carries only the time, for direct reads or as the index of a snapshot.
+/// Returns whether Raft has accepted it.
 pub(super) fn propose_empty_entry(parts: &mut Parts) -> bool {
     let Some(leader) = &parts.leader else { return false };
     if !leader.may_propose_entry(parts.now, &parts.replica, parts.execution.applied()) {

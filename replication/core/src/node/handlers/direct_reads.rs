@@ -1,4 +1,5 @@
-//! The path of a [direct read](crate::node::requests::reads) through a running node (protocol.md §5.8).
+//! The path of a [direct read](crate::node::requests::reads) through a running node
+//! (docs/internals/protocol/normal-case.md#direct-reads).
 //!
 //! | Node | Input | Then |
 //! |---|---|---|

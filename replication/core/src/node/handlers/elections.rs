@@ -1,4 +1,5 @@
-//! Suspicion of the leader, votes, and leader transfers (protocol.md §7.3).
+//! Suspicion of the leader, votes, and leader transfers
+//! (docs/internals/protocol/elections.md#leader-dies).
 
 use crate::consensus::Consensus;
 use crate::id::{MemberId, Term};
@@ -50,8 +51,8 @@ pub(super) fn campaign_in_turn(parts: &mut Parts) {
     parts.election.retransmit_requests(parts.now, &parts.replica, &mut parts.out);
 }
 
-/// Begins a leader transfer to `successor`, if there is one. Raft completes it as soon as that member
-/// has the whole log.
+/// Begins a leader transfer to `successor`, if there is one. Raft completes it as soon as that
+/// member has the whole log.
 pub(super) fn hand_over(parts: &mut Parts, successor: Option<MemberId>) {
     if let Some(to) = successor {
         parts.step(|raft| raft.transfer(to));

@@ -33,8 +33,8 @@ pub(crate) fn handle(parts: &mut Parts, from: MemberId, term: Term, message: Mes
 fn handle_rare(parts: &mut Parts, from: MemberId, term: Term, message: Message) {
     parts.unsettle();
     let is_present = term == parts.raft().term();
-    // Replication has its own signs of life, and a node that takes part in an election neither leads
-    // nor follows.
+    // Replication has its own signs of life, and a node that takes part in an election neither
+    // leads nor follows.
     if is_present && !matches!(message, Message::Heartbeat(_) | Message::Vote(_) | Message::VoteReply(_)) {
         parts.election.note_packet(parts.now, from, &mut parts.replica);
     }

@@ -1,5 +1,5 @@
-//! The control flow between the parts of a node. A handler borrows the [`Parts`](super::parts::Parts)
-//! for one input, and has no state of its own.
+//! The control flow between the parts of a node. A handler borrows the
+//! [`Parts`](super::parts::Parts) for one input, and has no state of its own.
 //!
 //! | module | handles |
 //! |---|---|

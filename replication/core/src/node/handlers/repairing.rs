@@ -1,5 +1,5 @@
-//! A node that repairs the damage that it has found at its start (protocol.md §7.5). It neither votes
-//! nor executes, and to clients it is down.
+//! A node that repairs the damage that it has found at its start
+//! (docs/internals/protocol/restart.md). It neither votes nor executes, and to clients it is down.
 
 use super::{commands, messages, snapshot_store};
 use crate::id::MemberId;

@@ -1,4 +1,5 @@
-//! The path of every operation through a running node (protocol.md §5), in its order.
+//! The path of every operation through a running node (docs/internals/protocol/normal-case.md), in
+//! its order.
 //!
 //! | node | input | [`settle`] then |
 //! |---|---|---|
@@ -271,8 +272,8 @@ fn acknowledge(parts: &mut Parts) {
     parts.follower.acknowledge(ack, gaps, &parts.peers, cx);
 }
 
-/// Gives the disk of a durable node one batch with all changes. The batch also drops the entries that
-/// a saved state has made needless.
+/// Gives the disk of a durable node one batch with all changes. The batch also drops the entries
+/// that a saved state has made needless.
 fn persist(parts: &mut Parts) {
     if !parts.config.durable {
         return;

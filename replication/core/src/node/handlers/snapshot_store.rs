@@ -1,5 +1,6 @@
 //! Snapshots, reads from the journal, and the comparison of the state with other replicas
-//! (protocol.md §7.4, §7.13).
+//! (docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins,
+//! docs/internals/protocol/divergence.md#replicas-that-differ).
 
 use super::elections::hand_over;
 use super::replication;
@@ -109,8 +110,8 @@ fn continue_from(parts: &mut Parts, info: SnapshotInfo, meta: &Meta) {
     }
     if raft.log().term_at(index) == Some(term) {
         guard!("install-over-matching-log");
-        // The log has the last entry of the snapshot already, so it stays as it is. The entries behind
-        // that may have been acknowledged and counted, and must not be lost.
+        // The log has the last entry of the snapshot already, so it stays as it is. The entries
+        // behind that may have been acknowledged and counted, and must not be lost.
         out.counters_mut().snapshots_outdated += 1;
         return parts.step(|raft| raft.commit_known(index, meta.known_in));
     }
@@ -120,8 +121,8 @@ fn continue_from(parts: &mut Parts, info: SnapshotInfo, meta: &Meta) {
     }
     tracing::info!(node = %parts.config.me.node(), index, term, len = info.len, "goes on from a snapshot");
     out.counters_mut().snapshots_installed += 1;
-    // Entries from before this process started were mostly executed long ago. They may be older than
-    // anything that a leader remembers, so ordering them again could execute them twice.
+    // Entries from before this process started were mostly executed long ago. They may be older
+    // than anything that a leader remembers, so ordering them again could execute them twice.
     let own = raft.log().last().saturating_sub(parts.execution.replace_log(index));
     let replaced = parts.replica.restore(meta.log_after(&parts.config.membership), meta.known_in);
     out.counters_mut().entries_replaced += replaced.len() as u64;

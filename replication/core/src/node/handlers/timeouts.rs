@@ -53,8 +53,8 @@ pub(crate) fn handle(parts: &mut Parts) {
     }
     if now >= parts.next_tick {
         // A process that was paused does not make up for the ticks that it has missed. It would
-        // conclude from its own absence that the leader has failed, although datagrams of the leader
-        // may be waiting in its sockets.
+        // conclude from its own absence that the leader has failed, although datagrams of the
+        // leader may be waiting in its sockets.
         if now.since(parts.next_tick) >= parts.config.timing.tick {
             parts.election.note_missed_tick();
             if parts.leader.is_some() {

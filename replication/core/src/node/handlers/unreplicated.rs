@@ -1,4 +1,5 @@
-//! A node in mode `unreplicated`. It has no log, and executes requests in the order of their arrival.
+//! A node in mode `unreplicated`. It has no log, and executes requests in the order of their
+//! arrival.
 
 use super::timeouts;
 use crate::node::output::deadline::Deadline;

@@ -6,8 +6,8 @@ use crate::config::Program;
 use crate::id::LogIndex;
 
 /// Error: replaying the log gives a different state hash than a quorum confirmed before this
-/// process started (protocol.md §7.13). Its `Display` text explains what that means, and what to
-/// do.
+/// process started (docs/internals/protocol/divergence.md#replicas-that-differ). Its `Display` text
+/// explains what that means, and what to do.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ChangedReplies {
     equal_at: LogIndex,

@@ -16,12 +16,13 @@ r2p2::counters! {
     requests_answered_from_cache,
     /// Retransmitted reads that had already been executed, and were given another log entry.
     reads_ordered_again,
-    /// Direct reads that this node has accepted. They are answered without a log entry of their own.
+    /// Direct reads that this node has accepted. They are answered without a log entry of their
+    /// own.
     direct_reads_received,
     /// Direct reads dropped because too many were waiting.
     direct_reads_dropped_full,
-    /// Direct reads that had to wait for a new entry, because the service asked for the time, or a timer
-    /// or session expiry was due.
+    /// Direct reads that had to wait for a new entry, because the service asked for the time, or a
+    /// timer or session expiry was due.
     direct_reads_postponed,
     /// Local reads that the node's own process has made, including those for the service's metrics.
     local_reads_received,
@@ -37,7 +38,8 @@ r2p2::counters! {
     read_indexes_requested,
     /// Read indexes that were ignored, because this node asked for them before it restarted.
     read_indexes_outdated,
-    /// Queries for a read index that this leader dropped, because too many were waiting for a quorum.
+    /// Queries for a read index that this leader dropped, because too many were waiting for a
+    /// quorum.
     read_queries_dropped_full,
     /// Rounds in which this leader asked the followers to confirm its term for direct reads.
     read_rounds_started,
@@ -70,8 +72,8 @@ r2p2::counters! {
     /// Tick entries proposed: log entries without a request, which carry the time and the
     /// keep-alives of sessions.
     tick_entries_proposed,
-    /// Jumps of the time of day that this node has refused to follow: jumps of its own wall
-    /// clock and, as the leader, jumps of most members' clocks away from the agreed time.
+    /// Jumps of the time of day that this node has refused to follow: jumps of its own wall clock
+    /// and, as the leader, jumps of most members' clocks away from the agreed time.
     clock_jumps_refused,
     /// Requests refused because the node's buffer for requests that have no log entry yet (the
     /// unordered set) was full.
@@ -230,7 +232,8 @@ r2p2::counters! {
     /// Votes and requests for votes dropped because too many waited for the disk.
     votes_dropped,
     /// Entries that this follower committed without waiting for the leader's commit index. With
-    /// three voters, it suffices that the follower and the leader have both persisted them (§5.6).
+    /// three voters, it suffices that the follower and the leader have both persisted them
+    /// (docs/internals/protocol/normal-case.md#commit).
     entries_committed_without_notice,
     /// Entries replaced by those of another leader or by a snapshot.
     entries_replaced,

@@ -1,9 +1,9 @@
 //! The report of a node about itself (`hovercraft status`), and the definition of "ready".
 //!
-//! A node is ready if its current process may vote and has the committed data (protocol.md §7.6).
-//! That is, it has no reason to be [`NotReady`], and its execution lags behind the commit index by
-//! at most [`LAG_MAX`]. Every command, probe and notification that says "ready" uses this
-//! definition.
+//! A node is ready if its current process may vote and has the committed data
+//! (docs/internals/protocol/membership.md#membership). That is, it has no reason to be
+//! [`NotReady`], and its execution lags behind the commit index by at most [`LAG_MAX`]. Every
+//! command, probe and notification that says "ready" uses this definition.
 
 use std::fmt;
 use std::time::Duration;
@@ -133,8 +133,7 @@ pub struct StatusReport {
     #[prost(message, optional, tag = "180")]
     pub quota: Option<QuotaStatus>,
     /// Whether this replica's state has diverged, but is not being repaired because the majority
-    /// runs a different program. While this is set, it is not safe to
-    /// stop any node.
+    /// runs a different program. While this is set, it is not safe to stop any node.
     #[prost(bool, tag = "75")]
     pub is_repair_held: bool,
     /// Whether a majority has confirmed the state of this replica since the process started.
@@ -239,8 +238,8 @@ pub struct StatusReport {
     /// What this node must fetch from another member before it can vote again.
     #[prost(message, optional, tag = "146")]
     pub damage: Option<Damage>,
-    /// The random boot id of a process that has no data and waits to become a member. `cluster
-    /// init` identifies the process by it.
+    /// The random boot id of a process that has no data and waits to become a member.
+    /// `cluster init` identifies the process by it.
     #[prost(fixed64, optional, tag = "150")]
     pub boot_id: Option<u64>,
     /// Whether this node, while it waits to become a member, currently gets replies from a node
@@ -257,8 +256,8 @@ impl StatusReport {
     /// Value of `role` for a node that is not yet a member of any cluster.
     pub const WAITING: &str = "waiting";
 
-    /// Whether the node is not a member yet, and waits until it is added or a
-    /// cluster begins. It then has no log, and [`Self::unready`] says what it waits for.
+    /// Whether the node is not a member yet, and waits until it is added or a cluster begins. It
+    /// then has no log, and [`Self::unready`] says what it waits for.
     pub fn is_waiting(&self) -> bool {
         self.role == Self::WAITING
     }
@@ -294,7 +293,7 @@ impl StatusReport {
     }
 }
 
-/// The quota and its usage (protocol.md §7.20).
+/// The quota and its usage (docs/internals/protocol/upgrades.md#quota).
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct QuotaStatus {
     /// The quota in bytes.
@@ -308,7 +307,8 @@ pub struct QuotaStatus {
     pub is_explicit: bool,
 }
 
-/// The disk space that a node lacks, and the consequence (protocol.md §7.19).
+/// The disk space that a node lacks, and the consequence
+/// (docs/internals/protocol/snapshots.md#disk-space).
 #[derive(Clone, PartialEq, Eq, prost::Message)]
 pub struct MissingRoom {
     /// Lower bound on the disk space that is missing, in bytes.
@@ -346,7 +346,7 @@ pub struct Waits {
     pub service_us: u32,
 }
 
-/// Data that a node cannot read from its disk (protocol.md §7.5).
+/// Data that a node cannot read from its disk (docs/internals/protocol/restart.md).
 #[derive(Clone, Copy, PartialEq, Eq, prost::Message)]
 pub struct Damage {
     /// Index of the lost entry, or of the last entry in the lost state.

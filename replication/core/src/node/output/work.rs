@@ -58,8 +58,8 @@ pub enum Output {
 
 impl Output {
     /// Whether this is a heartbeat, a request for a vote, or the reply to one. Such a datagram must
-    /// not wait behind others, because its delay can cause or prolong an election (protocol.md
-    /// §7.3).
+    /// not wait behind others, because its delay can cause or prolong an election
+    /// (docs/internals/protocol/elections.md#leader-dies).
     #[inline]
     pub fn is_urgent(&self) -> bool {
         matches!(self, Self::Peers { packet, .. } if crate::message::is_urgent(packet))
@@ -91,10 +91,10 @@ pub enum Destination {
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum StopReason {
     /// A peer has already heard from a process with this node's member id but different stored
-    /// data. This can happen if the node was restored twice (protocol.md §7.5).
+    /// data. This can happen if the node was restored twice (docs/internals/protocol/restart.md).
     #[error(
         "node {by} has already heard {me:?} with other data, as after a second restore of this node. This data lacks \
-         the votes and acknowledgements of the first (protocol.md §7.5). If the first data directory still exists, \
+         the votes and acknowledgements of the first (docs/internals/protocol/restart.md). If the first data directory still exists, \
          start the node with that. Otherwise start it with an empty one: the group then adds it as a new member, which \
          receives a copy of everything. Keep the present data until you know that nothing is missing"
     )]
@@ -111,7 +111,7 @@ pub enum StopReason {
     #[error(
         "node {by} knows that {me:?} had stored batch {stored}, but its data ({loaded} batches at its start) lacks \
          that one: it is a stale store, or a power failure has taken its end. So the node has forgotten votes and \
-         acknowledgements (protocol.md §7.5). At its next start, it keeps its old data aside, and joins the group as \
+         acknowledgements (docs/internals/protocol/restart.md). At its next start, it keeps its old data aside, and joins the group as \
          a new member"
     )]
     StaleStore {
@@ -132,7 +132,7 @@ pub enum StopReason {
     #[error(
         "node {by} says that this node has gone on as another incarnation than {me:?}: the group has admitted it again \
          since then. If that incarnation is no longer running, this node's next start sets its old data aside and \
-         rejoins (protocol.md §7.5)"
+         rejoins (docs/internals/protocol/restart.md)"
     )]
     OtherIncarnation {
         /// The node that has reported the change of the membership.
@@ -152,7 +152,7 @@ pub enum StopReason {
         me: MemberId,
     },
     /// The group executes a version of the service with which this program is incompatible
-    /// (protocol.md §7.11).
+    /// (docs/internals/protocol/upgrades.md#rolling-upgrade).
     #[error(transparent)]
     Incompatible(Incompatibility),
     /// The service has panicked on a log entry on this node, and the cluster is now skipping that
@@ -197,7 +197,8 @@ impl StopReason {
     }
 
     /// Whether the node stopped because data that it needs is damaged on disk. The node repairs
-    /// such damage at startup (protocol.md §7.5), so the code that runs the node restarts it.
+    /// such damage at startup (docs/internals/protocol/restart.md), so the code that runs the node
+    /// restarts it.
     pub fn is_damage(&self) -> bool {
         matches!(self, Self::Storage(StorageError::Damaged(_)))
     }

@@ -1,8 +1,9 @@
-//! The cluster to which this node belongs (protocol.md §3.4).
+//! The cluster to which this node belongs (docs/internals/protocol/clusters.md#cluster-id).
 //!
 //! A node belongs to the cluster that the first committed settings of its log name, and never
-//! changes it. Only an operator can end a cluster and let one node begin another (`hovercraft
-//! cluster recover`). The node ignores messages of other clusters, and reports each cluster once.
+//! changes it. Only an operator can end a cluster and let one node begin another
+//! (`hovercraft cluster recover`). The node ignores messages of other clusters, and reports each
+//! cluster once.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -43,8 +44,8 @@ impl Belonging {
     /// restart if there is one, and otherwise the id from the configuration or the log.
     pub(super) fn new(config: &Arc<NodeConfig>, stored: &Stored, replica: &mut Replica, out: &mut Outbox) -> Self {
         let stored = stored.boot_ids.iter().rev().find(|(member, _)| *member == CLUSTER).map(|(_, id)| ClusterId(*id));
-        // The identity of a node names the cluster or its origin. A restored node has the origin in its
-        // snapshot.
+        // The identity of a node names the cluster or its origin. A restored node has the origin in
+        // its snapshot.
         let (log, told) = (replica.raft().log(), config.settings.cluster);
         let known = if told == ClusterId::UNKNOWN { log.settings_at(log.oldest() - 1).cluster } else { told };
         if stored.is_none() && told.is_complete() {

@@ -1,4 +1,5 @@
-//! Timers and rate limits for the membership queries that nodes send each other (protocol.md §7.6).
+//! Timers and rate limits for the membership queries that nodes send each other
+//! (docs/internals/protocol/membership.md#membership).
 
 use std::time::Duration;
 

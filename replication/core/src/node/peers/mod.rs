@@ -1,5 +1,6 @@
 //! The other members: whose messages this node accepts, from which address, and from which process
-//! (protocol.md §7.5, §7.6). Every datagram of another node passes [`Peers::receive`].
+//! (docs/internals/protocol/restart.md, docs/internals/protocol/membership.md#membership). Every
+//! datagram of another node passes [`Peers::receive`].
 //!
 //! A node counts votes and acknowledgements by the latest membership in its log. It accepts
 //! messages from the members of that membership and of the latest committed one. A membership that
@@ -500,7 +501,8 @@ impl Peers {
     }
 
     /// Whether a message from another node may be processed. It must come from a member, from that
-    /// member's address, and from the process that this node knows as that member (§7.5).
+    /// member's address, and from the process that this node knows as that member
+    /// (docs/internals/protocol/restart.md).
     fn is_accepted(
         &mut self,
         now: Instant,
@@ -600,7 +602,8 @@ impl Peers {
     fn handle_stranger(&mut self, from: Address, envelope: &Envelope, message: &Message, cx: &mut Context<'_>) {
         cx.counters().peer_messages_ignored_unknown_sender += 1;
         if let Message::Members(membership) = message {
-            // A stranger that has not had a leader yet may be of another cluster from the same backup.
+            // A stranger that has not had a leader yet may be of another cluster from the same
+            // backup.
             if envelope.cluster.is_complete() {
                 self.handle_members(envelope.from.node(), membership, cx);
             }
@@ -765,7 +768,7 @@ impl Peers {
     ///
     /// Followers exchange no other messages, so without this a follower might never learn of
     /// another follower's process. If that member then restarted without its state, the follower
-    /// would not notice and would accept it (protocol.md §7.5).
+    /// would not notice and would accept it (docs/internals/protocol/restart.md).
     fn send_peer_hellos(&mut self, cx: &mut Context<'_>) {
         // A stale store votes when its wait ends, so a few lost datagrams must not hide it until
         // then.
@@ -839,8 +842,8 @@ impl Peers {
         self.stale_stores.proof()
     }
 
-    /// Like [`Self::stale_store`], but an operator's recovery only counts once the WAL is durable up
-    /// to the batch `persisted`. A crash before that leaves the stale data in its old cluster.
+    /// Like [`Self::stale_store`], but an operator's recovery only counts once the WAL is durable
+    /// up to the batch `persisted`. A crash before that leaves the stale data in its old cluster.
     pub(super) fn stale_store_on_disk(&self, persisted: u64) -> Option<StaleStore> {
         self.stale_stores.proof_on_disk(persisted)
     }
@@ -907,8 +910,9 @@ impl Peers {
     }
 }
 
-/// Tags that authenticate the acknowledgements which pass through the aggregator (protocol.md §8).
-/// Only nodes can compute them, so a compromised aggregator cannot invent a majority.
+/// Tags that authenticate the acknowledgements which pass through the aggregator
+/// (docs/internals/protocol/aggregator.md). Only nodes can compute them, so a compromised
+/// aggregator cannot invent a majority.
 impl Peers {
     /// Returns the authentication tag for member `id`'s acknowledgement of the log up to `matched`.
     /// The tag lets nodes detect forgeries by the aggregator, the process that merges

@@ -1,4 +1,4 @@
-//! Follows members to new addresses (protocol.md §7.14).
+//! Follows members to new addresses (docs/internals/protocol/networks.md#members-that-move).
 //!
 //! A member is its identity, not its address. It has moved if its process talks from an address
 //! that the membership does not state. An attacker can repeat a datagram from another address. So
@@ -212,7 +212,7 @@ impl Moves {
         let Envelope { boot_id, process, .. } = *envelope;
         if roster.boot_id(member).is_some_and(|known| known != boot_id) {
             // A new container has the member's name, but not its state. It has to join again
-            // (§7.5).
+            // (docs/internals/protocol/restart.md).
             guard!("move-by-other-process");
             cx.counters().peer_messages_ignored_other_process += 1;
             let refused = Message::Refused(Refused { reason: Refusal::OtherProcess, boot_id, process, stored: 0 });

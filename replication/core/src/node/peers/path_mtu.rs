@@ -1,4 +1,5 @@
-//! Finds the longest datagram that reaches all other nodes (protocol.md §7.17).
+//! Finds the longest datagram that reaches all other nodes
+//! (docs/internals/protocol/networks.md#length-of-datagrams).
 //!
 //! A tunnel may drop long datagrams without any ICMP message. So, as in RFC 8899, a node sends
 //! padded probes and believes only the replies. It uses one length for all members, because one

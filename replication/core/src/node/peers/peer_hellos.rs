@@ -1,5 +1,5 @@
 //! How a process introduces itself to the other members, and which of them have accepted it
-//! (protocol.md §7.5).
+//! (docs/internals/protocol/restart.md).
 //!
 //! A process cannot know whether an earlier process of its node has voted for or acknowledged more
 //! than its data shows. Only the other members can. The receiver of a vote or of an acknowledgement

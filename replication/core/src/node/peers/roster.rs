@@ -1,5 +1,5 @@
-//! The roster: the members of the group as this node communicates with them (protocol.md §7.5,
-//! §7.6).
+//! The roster: the members of the group as this node communicates with them
+//! (docs/internals/protocol/restart.md, docs/internals/protocol/membership.md#membership).
 //!
 //! Votes and acknowledgements count by the latest membership in the log alone. Communication needs
 //! more than that, because the log may be far behind. A node also listens to the members of the
@@ -374,9 +374,9 @@ impl Roster {
             self.heard().filter(|id| listened.iter().all(|membership| membership.get(*id).is_none())).collect();
         let before = std::mem::replace(&mut self.addresses, addresses);
         self.foreign_versions.retain(|at, _| self.addresses.values().any(|address| address == at));
-        // A member that is neither listed nor removed belongs to a membership that this node has yet
-        // to commit, for example after its restart. If the node forgot that member's process, it
-        // would accept a stale store.
+        // A member that is neither listed nor removed belongs to a membership that this node has
+        // yet to commit, for example after its restart. If the node forgot that member's process,
+        // it would accept a stale store.
         let is_removed = |id: &MemberId| self.told.iter().chain([committed]).any(|known| known.was_removed(*id));
         let (removed, unlisted): (Vec<MemberId>, Vec<MemberId>) = departed.iter().copied().partition(is_removed);
         guard!("unlisted-member-forgotten", !unlisted.is_empty());

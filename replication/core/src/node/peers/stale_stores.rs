@@ -1,4 +1,4 @@
-//! Detects nodes that continue from a stale store (protocol.md §7.5).
+//! Detects nodes that continue from a stale store (docs/internals/protocol/restart.md).
 //!
 //! Such a node has forgotten votes and entries that it had promised to keep. All members remember
 //! the last batch that each of them has stored, and which process has written it (`roster`). They
@@ -122,8 +122,8 @@ impl StaleStores {
         );
     }
 
-    /// Stops this node, because the member `by` knows a later incarnation of it. A durable node keeps
-    /// that as evidence, so that its next start asks to be admitted again.
+    /// Stops this node, because the member `by` knows a later incarnation of it. A durable node
+    /// keeps that as evidence, so that its next start asks to be admitted again.
     pub(super) fn handle_successor(&mut self, by: NodeId, is_durable: bool, cx: &mut Context<'_>) {
         let proof = StaleStore::Superseded { by };
         if is_durable {

@@ -1,4 +1,4 @@
-//! Recovery from a restart, and from damage on the disk (protocol.md §7.5).
+//! Recovery from a restart, and from damage on the disk (docs/internals/protocol/restart.md).
 //!
 //! | Part | Does |
 //! |---|---|

@@ -73,8 +73,8 @@ impl Restoration {
                 stored.hard_state = HardState { term: meta.known_in, vote: None };
             }
         }
-        // The entries behind the snapshot belong to the same log only if the journal has the last entry
-        // of the snapshot too.
+        // The entries behind the snapshot belong to the same log only if the journal has the last
+        // entry of the snapshot too.
         let is_replaced = stored.log.is_replaced_by((log.last(), log.last_term()));
         guard!("restart-with-replaced-journal", is_replaced && stored.log.last() > log.last());
         let last = if is_replaced { log.last() } else { stored.log.last() };
@@ -114,7 +114,8 @@ impl Restoration {
     /// log for which a state hash is stored, or 0.
     ///
     /// A hash is stored only for an entry that a quorum has executed. So the node can replay the
-    /// log up to this index and compare its hashes without a leader (protocol.md §7.13).
+    /// log up to this index and compare its hashes without a leader
+    /// (docs/internals/protocol/divergence.md#replicas-that-differ).
     pub(crate) fn confirmed(&self) -> LogIndex {
         self.stored.hashes.iter().map(|(hash, _)| hash.index).rfind(|index| *index <= self.last).unwrap_or(0)
     }
@@ -123,7 +124,8 @@ impl Restoration {
     /// next one.
     ///
     /// # Errors
-    /// [`StorageError::OpenFiles`], which says nothing about the journal. See also [`Self::append`].
+    /// [`StorageError::OpenFiles`], which says nothing about the journal. See also
+    /// [`Self::append`].
     pub(crate) fn read(&mut self, now: Instant, journal: &mut dyn Journal) -> Result<(), StorageError> {
         self.restored.wal.measure_retained(&self.stored.log, journal);
         while let Some(Needed::Entry(index, _)) = self.needed() {

@@ -1,4 +1,4 @@
-//! Finds damage on the disk before the data is needed (protocol.md §7.5).
+//! Finds damage on the disk before the data is needed (docs/internals/protocol/restart.md).
 //!
 //! A *pass* reads everything that a restart would read: the newest snapshot or the tables, then the
 //! journal. It takes one small step at a time, so it leaves the disk to the writes. While a node

@@ -1,5 +1,6 @@
-//! Reads old entries back from the journal (protocol.md §7.4): for the replay after a restart, and
-//! for followers that catch up.
+//! Reads old entries back from the journal
+//! (docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins): for the replay after a
+//! restart, and for followers that catch up.
 //!
 //! The components of a node ask the log for an entry ([`Log::read`]), and try again in a later
 //! batch if it is not in memory. Each miss queues a read request (a *wish*). This module executes

@@ -1,4 +1,7 @@
-//! The replica: Raft with its log, and the persistence of both (protocol.md §6.1, §6.2, §11).
+//! The replica: Raft with its log, and the persistence of both
+//! (docs/internals/protocol/invariants.md#rafts-guarantees,
+//! docs/internals/protocol/invariants.md#no-acknowledgement-without-the-body,
+//! docs/internals/protocol/raft-crate.md).
 //!
 //! Other parts read Raft through [`Replica::raft`], and may raise its commit index. Anything else
 //! that changes Raft is a *step* ([`Replica::step`], [`Replica::propose`]). After each step the
@@ -10,8 +13,8 @@
 //!
 //! [`Replica::check`] fails if a step was left unfinished.
 //!
-//! The replica knows nothing of snapshots. It counts what it writes in a [`Wal`], and is told how far
-//! to compact the journal. [`log_reader`] reads old entries back.
+//! The replica knows nothing of snapshots. It counts what it writes in a [`Wal`], and is told how
+//! far to compact the journal. [`log_reader`] reads old entries back.
 
 pub(super) mod log_reader;
 mod persistence;

@@ -1,5 +1,7 @@
-//! Changes on their way to the disk, and the messages that wait for them (protocol.md §6.1, §6.2).
-//! [`crate::storage`] describes the contract with the driver.
+//! Changes on their way to the disk, and the messages that wait for them
+//! (docs/internals/protocol/invariants.md#rafts-guarantees,
+//! docs/internals/protocol/invariants.md#no-acknowledgement-without-the-body). [`crate::storage`]
+//! describes the contract with the driver.
 //!
 //! Changes are collected while inputs are handled, and leave as one batch when the node settles.
 //! The following wait for the driver's report that a batch is persisted.
@@ -11,8 +13,8 @@
 //! - The PeerHello of this process waits for its start, and a PeerHelloAck for the start of the
 //!   accepted process.
 //!
-//! Nothing else has to wait. A reply to a heartbeat and a rejection promise nothing that a
-//! restart could break, because the leader of a term was elected by votes that were persisted.
+//! Nothing else has to wait. A reply to a heartbeat and a rejection promise nothing that a restart
+//! could break, because the leader of a term was elected by votes that were persisted.
 
 use std::collections::VecDeque;
 

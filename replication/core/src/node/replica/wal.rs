@@ -1,4 +1,6 @@
-//! How far the WAL has grown, and how far it may be compacted (protocol.md §7.4, §7.18).
+//! How far the WAL has grown, and how far it may be compacted
+//! (docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins,
+//! docs/internals/protocol/snapshots.md#tables).
 //!
 //! Checkpoints are frequent, and a follower that misses compacted entries has to fetch all tables.
 //! So the WAL retains entries for a while after a checkpoint has covered them.
@@ -64,7 +66,8 @@ pub(crate) struct Wal {
 }
 
 impl Wal {
-    /// Creates the account of a WAL with these `terms`, for a node that starts from the state `saved`.
+    /// Creates the account of a WAL with these `terms`, for a node that starts from the state
+    /// `saved`.
     pub(crate) fn new(terms: &Terms, saved: Option<SnapshotInfo>) -> Self {
         let mut wal = Self { compacted: terms.base().0, ..Self::default() };
         if let Some(info) = saved {
@@ -102,8 +105,8 @@ impl Wal {
         self.unsaved
     }
 
-    /// Whether execution must wait for a running save. Overwrites of the same rows add no changes in
-    /// memory, so nothing else would stop the WAL from filling the disk.
+    /// Whether execution must wait for a running save. Overwrites of the same rows add no changes
+    /// in memory, so nothing else would stop the WAL from filling the disk.
     pub(crate) fn is_at_limit(&self, limits: &SnapshotLimits) -> bool {
         self.unsaved.bytes >= limits.unsaved_wal_max
     }
@@ -202,7 +205,8 @@ mod tests {
         SnapshotInfo { id: 0, index, term: 1, len: 0 }
     }
 
-    /// Saves a checkpoint of 10 more entries without bytes, and returns the index of the compaction.
+    /// Saves a checkpoint of 10 more entries without bytes, and returns the index of the
+    /// compaction.
     fn save(wal: &mut Wal, index: LogIndex, journal_kept_min: usize) -> Option<LogIndex> {
         let limits = SnapshotLimits { after_entries: 10, journal_kept_min, ..SnapshotLimits::default() };
         wal.cover(Growth { bytes: 0, entries: 10 }, &limits);

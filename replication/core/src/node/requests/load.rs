@@ -1,7 +1,9 @@
-//! Measures how long work waits on this node, and detects overload and stalls (protocol.md §9).
+//! Measures how long work waits on this node, and detects overload and stalls
+//! (docs/internals/protocol/flow-control.md).
 //!
-//! The waits steer direct reads (§5.8) and the choice of repliers. Overload and stalls only inform
-//! operators: clients react to the marks of single requests.
+//! The waits steer direct reads (docs/internals/protocol/normal-case.md#direct-reads) and the
+//! choice of repliers. Overload and stalls only inform operators: clients react to the marks of
+//! single requests.
 //!
 //! Time is cut into periods of 250 ms. A period counts if the leader has executed entries, and has
 //! marked or refused requests, or if clients have reported that they hold operations back. It
@@ -274,7 +276,8 @@ impl Load {
         self.keep(Evidence { weight, is_stall: !executes && self.stalled_for(now) >= STALL });
     }
 
-    /// Adds a finished period to the recent ones, and decides again whether the group is overloaded.
+    /// Adds a finished period to the recent ones, and decides again whether the group is
+    /// overloaded.
     fn keep(&mut self, period: Evidence) {
         self.past.push_back(period);
         while self.past.len() > PERIODS_MAX
@@ -293,8 +296,8 @@ fn micros(wait: Duration) -> u32 {
     u32::try_from(wait.as_micros()).unwrap_or(u32::MAX)
 }
 
-/// Measures how long entries take for one stage: persisting or executing. It times only
-/// one entry at a time, so its cost does not grow with their number.
+/// Measures how long entries take for one stage: persisting or executing. It times only one entry
+/// at a time, so its cost does not grow with their number.
 #[derive(Debug, Default)]
 struct Stage {
     /// Index of the one log entry whose wait is being measured, and the time at which it began to
@@ -304,8 +307,8 @@ struct Stage {
 }
 
 impl Stage {
-    /// Notes the highest log indexes that have entered and left the timed stage: persisting
-    /// or executing.
+    /// Notes the highest log indexes that have entered and left the timed stage: persisting or
+    /// executing.
     #[inline]
     fn observe(&mut self, now: Instant, entered: LogIndex, left: LogIndex) {
         // Another leader may have removed the entry.
@@ -315,9 +318,8 @@ impl Stage {
         }
     }
 
-    /// Notes that the log entries up to index `left` have passed this stage, which is persisting
-    /// or executing. If the entry that is being timed is among them, records how long it
-    /// took.
+    /// Notes that the log entries up to index `left` have passed this stage, which is persisting or
+    /// executing. If the entry that is being timed is among them, records how long it took.
     #[inline]
     fn leave(&mut self, now: Instant, left: LogIndex) {
         if let Some((_, since)) = self.timed.take_if(|(index, _)| *index <= left) {
@@ -325,16 +327,16 @@ impl Stage {
         }
     }
 
-    /// Returns the longest time that a sampled log entry has spent in this stage (persisting
-    /// or executing) since the last [`take`](Self::take). An entry that is still in the
-    /// stage counts too.
+    /// Returns the longest time that a sampled log entry has spent in this stage (persisting or
+    /// executing) since the last [`take`](Self::take). An entry that is still in the stage counts
+    /// too.
     fn longest(&self, now: Instant) -> Duration {
         self.timed.map_or(Duration::ZERO, |(_, since)| now.since(since)).max(self.waits.longest)
     }
 
-    /// Returns the mean time that log entries have spent in this stage (persisting or
-    /// executing) since the last call. If none has left the stage, returns how long the entry that
-    /// is being timed has waited so far.
+    /// Returns the mean time that log entries have spent in this stage (persisting or executing)
+    /// since the last call. If none has left the stage, returns how long the entry that is being
+    /// timed has waited so far.
     fn take(&mut self, now: Instant) -> Duration {
         match (std::mem::take(&mut self.waits), self.timed) {
             (Mean { count: 0, .. }, Some((_, since))) => now.since(since),

@@ -1,4 +1,5 @@
-//! Decides whether a local read is executed, waits or fails (protocol.md §5.13).
+//! Decides whether a local read is executed, waits or fails
+//! (docs/internals/protocol/services.md#local-reads).
 //!
 //! The applier executes its work in order. So a read has reached its position as soon as the entry
 //! at that position has been dispatched, and the node need not wait until it is applied.

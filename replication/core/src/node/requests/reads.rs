@@ -1,15 +1,16 @@
-//! Direct reads: linearizable reads without a log entry (protocol.md §5.8).
+//! Direct reads: linearizable reads without a log entry
+//! (docs/internals/protocol/normal-case.md#direct-reads).
 //!
 //! The reply to a read must reflect every write that was acknowledged before the read. So the node
 //! asks the leader for a *read index*, and executes the read once it has applied that entry. The
 //! leader asks itself in the same way.
 //!
 //! A follower has one query in flight, and reads that arrive meanwhile share the next one. So the
-//! cost per read falls with their number. If a message is lost, the next query covers the
-//! earlier reads too. Usually their clients have sent them through the log by then.
+//! cost per read falls with their number. If a message is lost, the next query covers the earlier
+//! reads too. Usually their clients have sent them through the log by then.
 //!
-//! Only entries advance the log time. If a read turns out to depend on the time, the applier returns
-//! it unanswered, and the next query asks for a new entry.
+//! Only entries advance the log time. If a read turns out to depend on the time, the applier
+//! returns it unanswered, and the next query asks for a new entry.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -31,8 +32,8 @@ use crate::node::output::status::Queue;
 /// Time after which an unanswered query no longer delays the next one.
 const QUERY_TIMEOUT: Duration = Duration::from_millis(2);
 
-/// Time after which a node asks again without new reads. Otherwise the reads of a lost query could fill
-/// all slots, and so keep out the new reads that would cause the next query.
+/// Time after which a node asks again without new reads. Otherwise the reads of a lost query could
+/// fill all slots, and so keep out the new reads that would cause the next query.
 const REPEAT_AFTER: Duration = Duration::from_millis(25);
 
 /// Limit on the total execution time of a node's direct reads. No log entries are applied while
@@ -68,7 +69,8 @@ pub(crate) struct Reads {
 #[derive(Debug)]
 struct Asked {
     query: ReadQuery,
-    /// Whether one of these reads needs a new entry. The query may also ask for one for earlier reads.
+    /// Whether one of these reads needs a new entry. The query may also ask for one for earlier
+    /// reads.
     needs_entry: bool,
     since: Instant,
     reads: Vec<DirectRead>,
@@ -110,8 +112,8 @@ impl Reads {
 
     /// Queues the reads of a request, whose replies will carry the congestion signal `mark`.
     ///
-    /// Reads beyond the limits are dropped and counted. `capacity` is the number of reads that the node
-    /// can execute in [`WORK_MAX`].
+    /// Reads beyond the limits are dropped and counted. `capacity` is the number of reads that the
+    /// node can execute in [`WORK_MAX`].
     pub(crate) fn admit(&mut self, request: &mut ClientRequest, mark: Mark, capacity: usize, out: &mut Outbox) {
         let received = request.arrival.began;
         let body = request.take_body();
@@ -141,11 +143,12 @@ impl Reads {
         true
     }
 
-    /// Gives the applier the reads whose read index is at most `last_entry`, the last entry that it was
-    /// given. Returns their number.
+    /// Gives the applier the reads whose read index is at most `last_entry`, the last entry that it
+    /// was given. Returns their number.
     #[inline]
     pub(crate) fn dispatch(&mut self, last_entry: LogIndex, out: &mut Outbox) -> u64 {
-        // Only the applier's report frees the slot of a read, so a read that it never gets would leak.
+        // Only the applier's report frees the slot of a read, so a read that it never gets would
+        // leak.
         if self.indexed.is_empty() || guard!("read-of-withheld-state", out.is_withholding()) {
             return 0;
         }
@@ -318,8 +321,8 @@ impl Reads {
 
     /// Makes all waiting reads ask again, because the term or this node's role has changed.
     ///
-    /// A read index would stay valid, but the next leader may have a shorter log, and an idle cluster
-    /// would never reach it.
+    /// A read index would stay valid, but the next leader may have a shorter log, and an idle
+    /// cluster would never reach it.
     pub(crate) fn restart_queries(&mut self) {
         guard!("query-outlives-term", !self.asked.is_empty() || !self.indexed.is_empty());
         self.unconfirmed_round = None;

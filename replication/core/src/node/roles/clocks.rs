@@ -1,5 +1,5 @@
-//! Decides which clocks the agreed time of day follows, and which jumps it refuses (protocol.md
-//! §3.6).
+//! Decides which clocks the agreed time of day follows, and which jumps it refuses
+//! (docs/internals/protocol/clusters.md#time-of-day).
 
 use std::time::Duration;
 

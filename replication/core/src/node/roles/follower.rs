@@ -1,4 +1,8 @@
-//! The follower's side of replication (protocol.md §5.4 to §5.6, §6.2, §6.6, §7.2).
+//! The follower's side of replication (docs/internals/protocol/normal-case.md#append to
+//! docs/internals/protocol/normal-case.md#commit,
+//! docs/internals/protocol/invariants.md#no-acknowledgement-without-the-body,
+//! docs/internals/protocol/invariants.md#notices-commit-only-verified-entries,
+//! docs/internals/protocol/loss.md#lost-or-reordered-append).
 //!
 //! A follower takes Appends into its log in order, and only with their bodies. Those that come too
 //! early wait in [`PendingAppends`]. It acknowledges once per batch of datagrams, and commits what
@@ -291,8 +295,8 @@ impl Follower {
     /// bodies, so that Raft can append it. Buffers the remaining entries, and records which bodies
     /// they lack. `None` if nothing can be appended now.
     ///
-    /// `is_full` says that the log is full. Then only changes of settings or
-    /// membership, and the first entry of a term, are accepted.
+    /// `is_full` says that the log is full. Then only changes of settings or membership, and the
+    /// first entry of a term, are accepted.
     pub(crate) fn prepare(
         &mut self,
         mut append: Append,
@@ -413,7 +417,9 @@ impl Follower {
 
     /// Whether the log is full and cannot be compacted, because a slow service has not executed the
     /// committed entries. The node then refuses Appends, which the leader retransmits later. The
-    /// leader does not choose such a node to reply to clients (§5.3, §7.4).
+    /// leader does not choose such a node to reply to clients
+    /// (docs/internals/protocol/normal-case.md#order-and-replier,
+    /// docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins).
     ///
     /// Only entries known to be committed count towards the limit. The leader already limits the
     /// others, and the node needs further Appends to learn that they are committed.
@@ -424,7 +430,8 @@ impl Follower {
         let behind = raft.commit() - execution.applied().max(covered);
         let entries_max = limits.retention.entries_max.max(limits.window_entries_max) as u64;
         let mut bytes_max = limits.retention.bytes_max.max(limits.window_bytes_max);
-        // After a panic, the decision to skip the entry comes after the leader's whole window (§7.9).
+        // After a panic, the decision to skip the entry comes after the leader's whole window
+        // (docs/internals/protocol/divergence.md#panics).
         if execution.halted().is_none() {
             bytes_max = bytes_max.min(limits.backlog_bytes_max);
         }
@@ -524,7 +531,7 @@ impl Follower {
     }
 
     /// In a group of three voters, commits the entries that both this follower and its leader have
-    /// persisted, because the two form a majority (§5.6).
+    /// persisted, because the two form a majority (docs/internals/protocol/normal-case.md#commit).
     ///
     /// The follower counts its own copy under the same condition as the leader would count its
     /// acknowledgement. So it does nothing until the leader has accepted this node's current
@@ -889,7 +896,8 @@ impl Follower {
         {
             return;
         }
-        // A client's copy replaces a request that is too old to be ordered, and its wait begins again.
+        // A client's copy replaces a request that is too old to be ordered, and its wait begins
+        // again.
         let wait = |len| (after * slowness(len)).min(self.config.timing.order_age_max / 2);
         let identities: Vec<_> = bodies
             .unordered()
@@ -920,10 +928,10 @@ fn end_of(log: &Log) -> (LogIndex, Term) {
 /// Returns how many entries at the start of `append` a follower accepts even if its log is full.
 ///
 /// After the service has panicked on an entry, execution may wait until a decision to skip that
-/// entry is committed (§7.9). Meanwhile the log fills up to the leader's limit on unapplied
-/// entries, but the decision must still be committed. That requires only settings entries,
-/// membership entries, and the first entry of a term. These entries are rare, and are exempt from
-/// such limits.
+/// entry is committed (docs/internals/protocol/divergence.md#panics). Meanwhile the log fills up to
+/// the leader's limit on unapplied entries, but the decision must still be committed. That requires
+/// only settings entries, membership entries, and the first entry of a term. These entries are
+/// rare, and are exempt from such limits.
 fn taken_when_full(append: &Append, log: &Log) -> usize {
     let is_needed = |(item, index): &(&AppendEntry, LogIndex)| {
         let begins_term = *index == append.prev + 1 && append.prev_term != append.entries_term;

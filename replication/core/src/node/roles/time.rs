@@ -1,4 +1,6 @@
-//! The leader keeps time and sessions (protocol.md §3.3, §3.6, §5.9 to §5.11).
+//! The leader keeps time and sessions (docs/internals/protocol/sessions.md,
+//! docs/internals/protocol/clusters.md#time-of-day, docs/internals/protocol/services.md#timers to
+//! docs/internals/protocol/services.md#session-updates).
 //!
 //! - Log time (the time in each entry) continues from the last heartbeat when a node begins to
 //!   lead.
@@ -180,7 +182,7 @@ impl Waiting {
         let waiting = self.updates.entry((update.client, update.key)).or_insert(update);
         let (acknowledged, end) = (waiting.acknowledged.max(update.acknowledged), waiting.end.or(update.end));
         // Copies that followers pass on come later. Behind NAT, this node may not reach their
-        // source (§7.16).
+        // source (docs/internals/protocol/networks.md#clients-behind-nat).
         let address = if waiting.rid == update.rid { waiting.address } else { update.address };
         *waiting = SessionUpdate { acknowledged, end, address, ..update };
         self.since.get_or_insert(now);
@@ -247,7 +249,8 @@ impl Timekeeper {
         // Only a snapshot and tick entries change the agreed time.
         let is_tick_entry =
             |index: &LogIndex| log.get(*index).is_some_and(|record| record.entry.kind == EntryKind::Tick);
-        // The applier reports the clock with executed entries, and not when it has installed a snapshot.
+        // The applier reports the clock with executed entries, and not when it has installed a
+        // snapshot.
         let after_snapshot = if log.first() > 1 { log.first() } else { 0 };
         self.agreed_from = (log.first().max(applied + 1)..last).rfind(is_tick_entry).unwrap_or(after_snapshot);
         // A later leader may have continued from an earlier time than that of the heartbeat.

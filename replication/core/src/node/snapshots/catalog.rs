@@ -1,4 +1,5 @@
-//! The saved states of a node, and the pins that keep them (protocol.md §7.4).
+//! The saved states of a node, and the pins that keep them
+//! (docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins).
 
 use r2p2::Instant;
 
@@ -63,7 +64,8 @@ impl Catalog {
         &self.damaged
     }
 
-    /// The states that the applier can load, sorted by index. It cannot go back before the checkpoint.
+    /// The states that the applier can load, sorted by index. It cannot go back before the
+    /// checkpoint.
     pub(super) fn restorable(&self) -> impl Iterator<Item = SnapshotInfo> {
         let later = self.snapshots().filter(|info| self.is_after_checkpoint(info));
         self.checkpoint.into_iter().chain(later)
@@ -111,8 +113,8 @@ impl Catalog {
         }
     }
 
-    /// Releases the pins of peers and backups on the snapshots before `index`. Returns whether one of
-    /// them was keeping its snapshot.
+    /// Releases the pins of peers and backups on the snapshots before `index`. Returns whether one
+    /// of them was keeping its snapshot.
     pub(super) fn unpin_before(&mut self, now: Instant, index: LogIndex) -> bool {
         let count = self.snapshots.partition_point(|snapshot| snapshot.info.index < index);
         let was_keeping = self.replaced().iter().take(count).any(|snapshot| now < snapshot.pinned_until());
@@ -122,7 +124,8 @@ impl Catalog {
         was_keeping
     }
 
-    /// Removes the states that nobody needs. `is_in_use` tells which indexes this node itself has pinned.
+    /// Removes the states that nobody needs. `is_in_use` tells which indexes this node itself has
+    /// pinned.
     pub(super) fn remove_unused(&mut self, now: Instant, is_in_use: impl Fn(LogIndex) -> bool, out: &mut Outbox) {
         let newest = self.newest_index();
         for info in self.damaged.extract_if(.., |info| info.index <= newest && !is_in_use(info.index)) {

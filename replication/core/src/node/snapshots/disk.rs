@@ -1,5 +1,5 @@
 //! The free space on a node's disk, and the log that the node holds for other members
-//! (protocol.md §7.19).
+//! (docs/internals/protocol/snapshots.md#disk-space).
 
 use std::collections::BTreeMap;
 

@@ -1,5 +1,7 @@
 //! The lifecycle of a node's saved states: when one is saved, how long it stays, and who may read
-//! it (protocol.md §7.4, §7.18, §7.19). [`crate::snapshot`] describes their format and their store.
+//! it (docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins,
+//! docs/internals/protocol/snapshots.md#tables, docs/internals/protocol/snapshots.md#disk-space).
+//! [`crate::snapshot`] describes their format and their store.
 //!
 //! The core asks the applier to freeze its state at one index, and execution continues while the
 //! store writes a snapshot file, or a [checkpoint](crate::table) if the service has tables. Others
@@ -51,7 +53,8 @@ use crate::storage::{DiskSpace, StorageError};
 pub use self::meta::{Meta, cluster_of_snapshot, for_new_group, service_of_snapshot};
 pub(super) use self::transfer::Transfer;
 
-/// Maximum number of wanted indexes. Beyond it the second highest is dropped, since the highest covers it.
+/// Maximum number of wanted indexes. Beyond it the second highest is dropped, since the highest
+/// covers it.
 const WANTED_MAX: usize = 16;
 
 /// An unfinished backup pins a view this many times as long as a peer does, so that an operator has
@@ -64,8 +67,8 @@ pub(super) struct Snapshots {
     config: Arc<NodeConfig>,
     checkpoint_limits: SnapshotLimits,
     state: State,
-    /// The indexes that a snapshot was asked to cover. A high one must not hide a low one, because a
-    /// peer may need its snapshot before it can help to commit the higher index.
+    /// The indexes that a snapshot was asked to cover. A high one must not hide a low one, because
+    /// a peer may need its snapshot before it can help to commit the higher index.
     wanted: BTreeSet<LogIndex>,
     /// The running export. It reads all tables, so later checkpoints cannot wait for it.
     export: Option<Progress>,
@@ -134,8 +137,8 @@ impl Snapshots {
 
     /// Removes the snapshots that the state from which the node has started supersedes.
     pub(super) fn remove_leftovers(&mut self, started_from: SnapshotInfo, out: &mut Outbox) {
-        // A checkpoint also supersedes a snapshot of its own index. A listed one may be pinned, and is
-        // removed in the usual way.
+        // A checkpoint also supersedes a snapshot of its own index. A listed one may be pinned, and
+        // is removed in the usual way.
         let is_listed = self.kept().any(|info| info.index == started_from.index);
         let first_needed = started_from.index + LogIndex::from(started_from.is_checkpoint() && !is_listed);
         let exported = self.export.map_or(LogIndex::MAX, |export| export.index);
@@ -320,8 +323,8 @@ impl Snapshots {
         }
         if !self.has_tables() {
             self.protect_reserve(cx.now, self.file_len(), cx.out);
-            // The state may have shrunk since the last snapshot, and nothing else can free the WAL. So
-            // once that is due, the store has the last word on what fits.
+            // The state may have shrunk since the last snapshot, and nothing else can free the WAL.
+            // So once that is due, the store has the last word on what fits.
             if self.catalog.is_full() || self.missing_for_file() > 0 && !self.is_wal_due() {
                 return;
             }
@@ -393,7 +396,8 @@ impl Snapshots {
     /// Whether the applier may get more entries, or has to wait for a save.
     #[inline]
     pub(super) fn permits_execution(&mut self, execution: &Execution, out: &mut Outbox) -> bool {
-        // A service that has panicked restarts from the newest state, which a running save replaces.
+        // A service that has panicked restarts from the newest state, which a running save
+        // replaces.
         let is_paused = match self.state {
             State::Idle | State::Suspended => false,
             State::Saving { .. } => {
@@ -408,8 +412,8 @@ impl Snapshots {
         !is_paused
     }
 
-    /// Adapts the pacer to the `applied` index. Returns the last entry that the applier may get before
-    /// it has reported the changes of earlier ones.
+    /// Adapts the pacer to the `applied` index. Returns the last entry that the applier may get
+    /// before it has reported the changes of earlier ones.
     #[inline]
     pub(super) fn update_execution_limit(&mut self, applied: LogIndex) -> LogIndex {
         if self.config.durable { applied.saturating_add(self.pacer.adapt_window(applied)) } else { LogIndex::MAX }
@@ -430,7 +434,8 @@ impl Snapshots {
 
 /// Exporting checkpoints.
 impl Snapshots {
-    /// Exports the checkpoint if it covers a wanted index. This needs neither the applier nor the log.
+    /// Exports the checkpoint if it covers a wanted index. This needs neither the applier nor the
+    /// log.
     fn export_if_wanted(&mut self, execution: &Execution, out: &mut Outbox) {
         self.wanted.retain(|wanted| *wanted > self.catalog.snapshot_index());
         let is_wanted = self.wanted.first().is_some_and(|wanted| self.can_export(*wanted, execution));
@@ -440,8 +445,8 @@ impl Snapshots {
         }
     }
 
-    /// Whether the checkpoint covers `min` and may be offered. A view writes nothing, but it needs the
-    /// reserve because it keeps the rows that later checkpoints replace.
+    /// Whether the checkpoint covers `min` and may be offered. A view writes nothing, but it needs
+    /// the reserve because it keeps the rows that later checkpoints replace.
     fn can_export(&self, min: LogIndex, execution: &Execution) -> bool {
         let mut trusted = execution.trusted(self.catalog.checkpoint().into_iter());
         trusted.any(|checkpoint| checkpoint.index >= min) && self.disk.missing_for_others() == 0
@@ -528,7 +533,7 @@ impl Snapshots {
     }
 }
 
-/// Disk space (protocol.md §7.19).
+/// Disk space (docs/internals/protocol/snapshots.md#disk-space).
 impl Snapshots {
     pub(super) fn disk(&self) -> &Disk {
         &self.disk
@@ -654,7 +659,8 @@ impl Snapshots {
         self.start_read(to, id, number, out);
     }
 
-    /// Returns false if too many reads are in flight. The reader then gets no reply, and asks again.
+    /// Returns false if too many reads are in flight. The reader then gets no reply, and asks
+    /// again.
     fn start_read(&mut self, to: Reader, id: u64, number: u64, out: &mut Outbox) -> bool {
         if self.reads >= self.config.limits.snapshots.reads_in_flight_max {
             out.counters_mut().snapshot_chunks_refused += 1;
@@ -737,8 +743,8 @@ fn may_freeze(log: &Log, execution: &Execution) -> bool {
     let index = execution.dispatched();
     // A node that has not seen the decision to skip an entry may have executed the entry.
     let knows_skips = log.settings().skipped.is_empty() || log.settings_since() <= index;
-    // A snapshot removes the entries from which the previous program could restore the state.
-    // The metadata needs the entries around the index, which a replay may not have in memory.
+    // A snapshot removes the entries from which the previous program could restore the state. The
+    // metadata needs the entries around the index, which a replay may not have in memory.
     let is_in_memory = index + 1 >= log.first();
     is_in_memory
         && !guard!("snapshot-of-unsound-state", !execution.is_sound())
@@ -753,8 +759,8 @@ fn meta_at(now: Instant, (index, term): (LogIndex, Term), raft: &Consensus, bodi
     let log = raft.log();
     assert!(index <= raft.applicable(), "a snapshot has only committed and persisted entries");
     verify!(!log.precedes_version(index), "no snapshot is taken before the first settings");
-    // Later entries may still be replaced. Their requests would then count as ordered although
-    // they are not.
+    // Later entries may still be replaced. Their requests would then count as ordered although they
+    // are not.
     let later: BTreeSet<_> = (index + 1..=log.last())
         .filter_map(|at| log.get(at))
         .filter(|record| record.entry.is_request() && record.entry.request.session.is_none())

@@ -1,4 +1,5 @@
-//! Bounds the table changes that wait in memory for a checkpoint (protocol.md §7.18).
+//! Bounds the table changes that wait in memory for a checkpoint
+//! (docs/internals/protocol/snapshots.md#tables).
 
 use std::time::Duration;
 
@@ -8,24 +9,26 @@ use crate::id::LogIndex;
 
 /// Limit on the unsaved changes, as a multiple of the amount that triggers a checkpoint.
 const UNSAVED_MAX: u64 = 4;
-/// A checkpoint is due after this time however little has changed, because deleted rows occupy
-/// disk space until then.
+/// A checkpoint is due after this time however little has changed, because deleted rows occupy disk
+/// space until then.
 const UNSAVED_FOR_MAX: Duration = Duration::from_secs(60);
 
 /// Number of entries that the applier gets at once while nothing is known about their changes.
 const WINDOW_AT_START: u64 = 32;
-/// Bounds on that number for a service with tables. The upper one keeps workers and prefetching busy.
+/// Bounds on that number for a service with tables. The upper one keeps workers and prefetching
+/// busy.
 const WINDOW_MIN: u64 = 4;
 const WINDOW_MAX: u64 = 256;
 
 /// Slows execution down to the speed at which checkpoints are written.
 ///
 /// While a checkpoint runs, a quarter of the remaining allowance is available immediately, and the
-/// rest is released ever more slowly. With a fixed limit, execution would run at full speed and then
-/// stall until the checkpoint ends.
+/// rest is released ever more slowly. With a fixed limit, execution would run at full speed and
+/// then stall until the checkpoint ends.
 ///
-/// A checkpoint queues behind the entries that the applier already has, and a small request may change
-/// many rows. So the applier gets only a *window* of entries, whose changes should fit into one checkpoint.
+/// A checkpoint queues behind the entries that the applier already has, and a small request may
+/// change many rows. So the applier gets only a *window* of entries, whose changes should fit into
+/// one checkpoint.
 #[derive(Debug)]
 pub(super) struct Pacer {
     /// Bytes of changes that trigger a checkpoint.
@@ -59,7 +62,8 @@ impl Pacer {
         }
     }
 
-    /// Ignores a lower value, because the reports of the applier and the store can overtake each other.
+    /// Ignores a lower value, because the reports of the applier and the store can overtake each
+    /// other.
     pub(super) fn set_growth(&mut self, growth: u64) {
         self.growth = self.growth.max(growth);
     }
@@ -80,7 +84,8 @@ impl Pacer {
     /// applier may have after the `applied` one.
     ///
     /// The window has no upper bound until a table has grown, because [`WINDOW_MAX`] would throttle
-    /// a service without tables. So the first entries that change a table may overfill a checkpoint.
+    /// a service without tables. So the first entries that change a table may overfill a
+    /// checkpoint.
     #[inline]
     pub(super) fn adapt_window(&mut self, applied: LogIndex) -> u64 {
         let (index, growth) = self.measured;
@@ -133,7 +138,8 @@ mod tests {
     fn execution_slows_down_while_changes_wait_for_the_disk() {
         let mut pacer = Pacer::new(at(0), 100);
         pacer.start(at(0));
-        // The limit starts at a quarter of 400 bytes, and halves its distance to that at 10 and 30 ms.
+        // The limit starts at a quarter of 400 bytes, and halves its distance to that at 10 and 30
+        // ms.
         for (millis, limit) in [(0, 101), (10, 251), (30, 326)] {
             pacer.tick(at(millis));
             pacer.set_growth(limit - 2);

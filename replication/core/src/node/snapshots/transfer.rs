@@ -1,5 +1,5 @@
-//! Receives a snapshot (protocol.md §7.4): from one source at a time, followers before the leader,
-//! a window of chunks at a time.
+//! Receives a snapshot (docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins): from
+//! one source at a time, followers before the leader, a window of chunks at a time.
 //!
 //! A [`ChunkWindow`] limits the chunks on the network, and a fixed limit also counts those that the
 //! snapshot store is writing. A chunk is requested again when later ones overtake it, or after a
@@ -131,9 +131,10 @@ impl Transfer {
         let sources = self.sources(leader, members, cx.raft);
         match &mut self.receiver {
             Some(receiver) => {
-                // The snapshot that the source is taking may have become too old, so the members are
-                // asked anew to keep their logs. Failure that this prevents: the members stop doing
-                // so after a slow start, and from then on each snapshot is too old when it is ready.
+                // The snapshot that the source is taking may have become too old, so the members
+                // are asked anew to keep their logs. Failure that this prevents: the members stop
+                // doing so after a slow start, and from then on each snapshot is too old when it is
+                // ready.
                 if min > receiver.min && receiver.soons > 0 {
                     self.progress_at = cx.now;
                 }
@@ -340,8 +341,8 @@ impl Transfer {
             .map_or(0, |bytes| disk.missing_above_floor(bytes))
     }
 
-    /// Resumes a transfer that has waited for disk space. Returns the hold to send to all members, if
-    /// one is due.
+    /// Resumes a transfer that has waited for disk space. Returns the hold to send to all members,
+    /// if one is due.
     pub(crate) fn tick(&mut self, disk: &Disk, execution: &Execution, cx: &mut Context<'_>) -> Option<Hold> {
         let now = cx.now;
         let commit = cx.raft.commit();
@@ -437,9 +438,9 @@ impl Transfer {
     }
 
     /// Whether the incoming snapshot transfer can be abandoned. It can if this node already has
-    /// everything that the snapshot contains, or leads. It also can if
-    /// this node must preserve its own diverged state, which may be the correct one. False while
-    /// the complete snapshot is being verified.
+    /// everything that the snapshot contains, or leads. It also can if this node must preserve its
+    /// own diverged state, which may be the correct one. False while the complete snapshot is being
+    /// verified.
     fn is_needless(&self, raft: &Consensus, execution: &Execution) -> bool {
         let Some(receiver) = &self.receiver else { return false };
         let index = receiver.chunks.as_ref().map_or(receiver.min, |chunks| chunks.info.index);
@@ -521,7 +522,8 @@ impl Transfer {
         let is_lost = receiver.next_source(now, is_missing)
             && !receiver.waits_for_silent_source(now, self.config.limits.snapshots.keep_after_use);
         if is_lost && receiver.chunks.take().is_some() {
-            // Each source gets the first turn, because one may offer a damaged snapshot again and again.
+            // Each source gets the first turn, because one may offer a damaged snapshot again and
+            // again.
             receiver.restarts += 1;
             receiver.at = receiver.restarts % receiver.sources.len().max(1);
             out.counters_mut().snapshot_transfers_abandoned += 1;

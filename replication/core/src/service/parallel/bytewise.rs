@@ -1,8 +1,8 @@
 //! Partitions whose requests and replies are bytes.
 //!
 //! A snapshot has the number of partitions. Each partition follows with the number of its timers,
-//! the timers, and its state in [blocks](crate::snapshot::blocks). A timer has its time, its id, and a bit
-//! for each partition that it has declared. Numbers are u64 in network byte order.
+//! the timers, and its state in [blocks](crate::snapshot::blocks). A timer has its time, its id,
+//! and a bit for each partition that it has declared. Numbers are u64 in network byte order.
 
 use std::io::{self, Read, Write};
 use std::time::Duration;

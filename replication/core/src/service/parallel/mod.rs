@@ -1,4 +1,5 @@
-//! Services whose requests run on several threads: [`Parallel`] (protocol.md §5.12).
+//! Services whose requests run on several threads: [`Parallel`]
+//! (docs/internals/protocol/services.md#parallel-execution).
 //!
 //! A write on a worker owns its partitions, and a read shares them. So the compiler rules out data
 //! races. One thread executes the same functions with the same partitions, and gets the same

@@ -132,8 +132,8 @@ impl<'a, T: Message> Search<'a, T> {
             if maker.made.keys().all(|path| given.contains_key(path)) {
                 return None;
             }
-            // The parts before the last one that was read are probably valid. A rule over several of them needs
-            // a fresh start now and then.
+            // The parts before the last one that was read are probably valid. A rule over several
+            // of them needs a fresh start now and then.
             let last = maker.made.values().map(|choice| choice.offset).filter(|offset| *offset < read).max();
             let valid =
                 maker.made.into_iter().filter(|(_, choice)| Some(choice.offset) < last && attempt % FILLS_MAX > 0);

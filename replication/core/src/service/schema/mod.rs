@@ -1,4 +1,4 @@
-//! The structure of serde types: [`Schema`] (protocol.md §7.11).
+//! The structure of serde types: [`Schema`] (docs/internals/protocol/upgrades.md#rolling-upgrade).
 //!
 //! Postcard writes values without names or tags, so bytes mean something only together with their
 //! type. A schema records that type, so that another program can tell whether it reads the same

@@ -1,7 +1,8 @@
 //! Decodes a value from the layout of an older schema: [`decode_older`].
 //!
 //! A struct with new fields gets its old ones as a map from their names. Its derived implementation
-//! then fills in the defaults, unless the mapping has them. Parts without differences go to postcard directly.
+//! then fills in the defaults, unless the mapping has them. Parts without differences go to
+//! postcard directly.
 
 use std::marker::PhantomData;
 

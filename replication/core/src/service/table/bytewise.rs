@@ -26,7 +26,8 @@ const PAGE_MAX: usize = 256;
 /// reads](ByteTable::read_view).
 const VIEW_DEPTH_MAX: usize = 4;
 
-/// Bytes that each row adds to the [usage](ByteTable::usage), for its header, index and filter on disk.
+/// Bytes that each row adds to the [usage](ByteTable::usage), for its header, index and filter on
+/// disk.
 const ROW_OVERHEAD: u64 = 32;
 
 /// A [`Table`](super::Table) whose keys and values are bytes, and whose keys sort byte by byte.

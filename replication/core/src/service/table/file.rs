@@ -147,8 +147,8 @@ impl Base {
         self.or_unwind(self.version().get(self.id, key))
     }
 
-    /// Passes the entries of a range to `each`, until that returns false. Unwinds if the file cannot
-    /// be read.
+    /// Passes the entries of a range to `each`, until that returns false. Unwinds if the file
+    /// cannot be read.
     pub(super) fn scan(&self, scan: Scan<'_>, each: &mut Visit<'_>) {
         self.or_unwind(self.version().scan(self.id, scan, each));
     }

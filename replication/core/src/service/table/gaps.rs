@@ -47,8 +47,8 @@ impl Span {
         !self.ends_after(&self.start)
     }
 
-    /// Returns the part of this span that a scan has passed once it has visited `key`. A gap ends at
-    /// its last deleted key, so that rows which are appended to an empty queue do not split it.
+    /// Returns the part of this span that a scan has passed once it has visited `key`. A gap ends
+    /// at its last deleted key, so that rows which are appended to an empty queue do not split it.
     pub(super) fn through(self, key: &[u8], is_reversed: bool) -> Self {
         if is_reversed { Self { start: key.to_vec(), ..self } } else { Self { end: Some(successor(key)), ..self } }
     }

@@ -302,7 +302,8 @@ impl Layers {
         lock(&self.gaps)
     }
 
-    /// Returns a [copy](Self::copy) for one long read, which tells this table of the gaps that it finds.
+    /// Returns a [copy](Self::copy) for one long read, which tells this table of the gaps that it
+    /// finds.
     pub(super) fn view(&self) -> Self {
         // Rows may have been inserted since, so only a scan of this table can confirm these gaps.
         let reported = std::mem::take(&mut *lock(&self.reported));
@@ -355,7 +356,8 @@ impl Layers {
         self.base = self.base.as_ref().map(Base::pin);
     }
 
-    /// Releases the version of the file that this copy pins. Only its changes and totals stay valid.
+    /// Releases the version of the file that this copy pins. Only its changes and totals stay
+    /// valid.
     pub(crate) fn drop_base(&mut self) {
         self.base = None;
     }

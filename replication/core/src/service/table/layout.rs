@@ -1,17 +1,18 @@
-//! The layouts in which a table stores its rows, as the versions of a service come and go (protocol.md
-//! §7.18).
+//! The layouts in which a table stores its rows, as the versions of a service come and go
+//! (docs/internals/protocol/snapshots.md#tables).
 //!
 //! # Contract
-//! A row has no tag. A table has one [`ByteTable`] for each layout instead, and each key is in one of them.
-//! A version with new fields begins a new one, and a `put` moves its row there. The others keep their
-//! bytes, and a *catalog* has for each the [`Mapping`] to the layout in force, with the defaults.
+//! A row has no tag. A table has one [`ByteTable`] for each layout instead, and each key is in one
+//! of them. A version with new fields begins a new one, and a `put` moves its row there. The others
+//! keep their bytes, and a *catalog* has for each the [`Mapping`] to the layout in force, with the
+//! defaults.
 //!
 //! # Invariants
 //! 1. Only `put` encodes a row, in the layout of the version in force.
 //! 2. The catalog changes only at the entry that changes the version, and alike in all programs.
 //!
-//! A table may be created during any call, and serde passes no argument down. So the layouts of an older
-//! version in force belong to the thread, and a table keeps the one that it has found there.
+//! A table may be created during any call, and serde passes no argument down. So the layouts of an
+//! older version in force belong to the thread, and a table keeps the one that it has found there.
 
 use std::any::TypeId;
 use std::cell::RefCell;

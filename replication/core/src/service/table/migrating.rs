@@ -28,7 +28,8 @@ const STEP_PAUSE: Duration = Duration::from_millis(5);
 /// A [migration](crate::Service::migration) runs within one log entry, so it must not read a large
 /// table. It wraps the table in this type instead, which takes no time. From then on all values
 /// appear as `New`, and [`migrate`](Self::migrate) converts the stored ones in steps. The progress
-/// is a part of the replicated state, so it survives a restart. A new field with a default needs none of this.
+/// is a part of the replicated state, so it survives a restart. A new field with a default needs
+/// none of this.
 #[derive(Serialize, Deserialize)]
 #[serde(bound = "K: Message + Ord, Old: Message, New: Message")]
 pub struct MigratingTable<K, Old, New> {

@@ -1,4 +1,5 @@
-//! Ordered maps in the state of a service, which may be larger than memory (protocol.md §7.18).
+//! Ordered maps in the state of a service, which may be larger than memory
+//! (docs/internals/protocol/snapshots.md#tables).
 //!
 //! A [`Table`] is a field of a service. Without a data directory all its pairs are in memory. A
 //! durable node keeps only the recent changes there, and the rest in the file of an [`Engine`].

@@ -34,7 +34,8 @@ impl Page {
         Self { rows: Vec::new(), rows_max, bytes: 0, is_cut: false, deleted: 0, skipped: 0, last_skipped: Vec::new() }
     }
 
-    /// Adds the next key, whose `value` is `None` if its row is deleted. Breaks if the page is complete.
+    /// Adds the next key, whose `value` is `None` if its row is deleted. Breaks if the page is
+    /// complete.
     pub(super) fn visit(&mut self, key: &[u8], value: Option<&[u8]>) -> ControlFlow<()> {
         match value {
             Some(value) => {

@@ -12,8 +12,9 @@ use crate::service::schema::Mapping;
 
 /// A key that begins with a `Prefix`, for [`Table::with_prefix`](super::Table::with_prefix).
 ///
-/// A tuple of up to five parts begins with its first part, and with the tuple of its first two or more.
-/// Implement it for a struct of your own with the type of its first field, or a tuple of its first fields.
+/// A tuple of up to five parts begins with its first part, and with the tuple of its first two or
+/// more. Implement it for a struct of your own with the type of its first field, or a tuple of its
+/// first fields.
 pub trait StartsWith<Prefix> {}
 
 macro_rules! starts_with {
@@ -30,8 +31,8 @@ starts_with!(A, B, C: A, (A, B));
 starts_with!(A, B, C, D: A, (A, B), (A, B, C));
 starts_with!(A, B, C, D, E: A, (A, B), (A, B, C), (A, B, C, D));
 
-/// Iterator over pairs of a table in the order of their keys, from either end. It reads only as many as
-/// are taken from it.
+/// Iterator over pairs of a table in the order of their keys, from either end. It reads only as
+/// many as are taken from it.
 ///
 /// ```
 /// # use hovercraft_core::table::Table;
@@ -72,14 +73,14 @@ impl<'a, K: Message, V> Range<'a, K, V> {
         Self { first, others: sources.collect(), key: PhantomData }
     }
 
-    /// Leaves out `key` and all lower ones, or nothing for `None`. Pass the last key of a page to get the
-    /// next page.
+    /// Leaves out `key` and all lower ones, or nothing for `None`. Pass the last key of a page to
+    /// get the next page.
     pub fn after(self, key: impl Into<Option<K>>) -> Self {
         self.narrow(key.into(), false)
     }
 
-    /// Leaves out `key` and all higher ones, or nothing for `None`. With [`rev`](Iterator::rev) this pages
-    /// backwards.
+    /// Leaves out `key` and all higher ones, or nothing for `None`. With [`rev`](Iterator::rev)
+    /// this pages backwards.
     pub fn before(self, key: impl Into<Option<K>>) -> Self {
         self.narrow(key.into(), true)
     }

@@ -209,7 +209,8 @@ pub(crate) fn explain(error: impl Into<String>) -> String {
     REFUSAL.take().unwrap_or_else(|| error.into())
 }
 
-/// The type of the table that this thread has last begun to deserialize; `None` for a [`ByteTable`].
+/// The type of the table that this thread has last begun to deserialize; `None` for a
+/// [`ByteTable`].
 pub(crate) fn deserialized() -> Option<TableType> {
     DESERIALIZED.get()
 }

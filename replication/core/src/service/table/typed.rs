@@ -24,10 +24,10 @@ use crate::service::{Message, encode, encode_behind, type_name};
 /// pairs on its disk, and saves them together with the other fields, the sessions and the timers.
 /// Other nodes, tests and the simulator keep them in memory. The results are the same.
 ///
-/// Keys sort as their `Ord` does. They may consist of numbers, strings, bytes, UUIDs, addresses, lists,
-/// options, tuples, structs and enums. A program refuses to start if made-up keys sort otherwise in
-/// their stored form, as times, decimals and `Reverse` do. The value of a key is its *row*, and may get
-/// new fields in a later version.
+/// Keys sort as their `Ord` does. They may consist of numbers, strings, bytes, UUIDs, addresses,
+/// lists, options, tuples, structs and enums. A program refuses to start if made-up keys sort
+/// otherwise in their stored form, as times, decimals and `Reverse` do. The value of a key is its
+/// *row*, and may get new fields in a later version.
 ///
 /// ```
 /// # use hovercraft_core::table::Table;
@@ -122,7 +122,8 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
         with_key(key, |key| self.remove(key).map(|(row, mapping)| decode_row(&row, mapping)))
     }
 
-    /// Deletes the row of an encoded key. Returns the encoded row, and the mapping needed to decode it.
+    /// Deletes the row of an encoded key. Returns the encoded row, and the mapping needed to decode
+    /// it.
     pub(super) fn remove(&mut self, key: &[u8]) -> Option<(Bytes, Option<&Mapping>)> {
         let row = self.pairs.delete(key);
         let Some(layouts) = &mut self.layouts else { return row.map(|row| (row, None)) };
@@ -180,7 +181,8 @@ impl<K: Message + Ord, V: Message> Table<K, V> {
         self.len() == 0
     }
 
-    /// Length of all encoded keys and rows in bytes, as they were written. It is equal on all replicas.
+    /// Length of all encoded keys and rows in bytes, as they were written. It is equal on all
+    /// replicas.
     pub fn size(&self) -> u64 {
         self.parts().map(ByteTable::size).sum()
     }

@@ -1,5 +1,5 @@
-//! The undo log of a [transaction](crate::Context::transaction): the old pairs of all tables that its
-//! thread changes. One thread executes a write from its start to its end.
+//! The undo log of a [transaction](crate::Context::transaction): the old pairs of all tables that
+//! its thread changes. One thread executes a write from its start to its end.
 
 use std::cell::{Cell, RefCell};
 

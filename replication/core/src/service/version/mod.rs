@@ -1,4 +1,5 @@
-//! Versions of a service, and whether they fit together (protocol.md §7.11).
+//! Versions of a service, and whether they fit together
+//! (docs/internals/protocol/upgrades.md#rolling-upgrade).
 //!
 //! | type | describes | is found in |
 //! |---|---|---|

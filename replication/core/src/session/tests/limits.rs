@@ -139,7 +139,8 @@ fn the_end_of_a_session_frees_its_replies() {
     assert_eq!((log.table.cached_bytes(), log.table.cached_replies()), (0, 0));
 }
 
-/// §3.5: a client that only opens sessions ends its own ones, not those of others.
+/// docs/internals/protocol/keys.md: a client that only opens sessions ends its own ones, not those
+/// of others.
 #[test]
 fn a_full_table_ends_sessions_of_the_key_that_has_the_most() {
     let mut log = Log::new(SessionLimits { sessions_max: 200, ..limits() });

@@ -22,7 +22,8 @@ use super::*;
 const SMALL_FILES: RangeInclusive<u64> = 48 << 10..=48 << 10;
 const KEYS: u64 = 150;
 
-/// For each directory with a fault: the number of writes and syncs that succeed first, and the error.
+/// For each directory with a fault: the number of writes and syncs that succeed first, and the
+/// error.
 static FAULTS: Mutex<BTreeMap<PathBuf, (u32, i32)>> = Mutex::new(BTreeMap::new());
 
 /// Fails if the fault of this directory is due. It strikes once.
@@ -71,7 +72,8 @@ fn mix(a: u64, b: u64) -> u64 {
     (a.wrapping_mul(0x9e37_79b9_7f4a_7c15) ^ b).wrapping_mul(0xbf58_476d_1ce4_e5b9) >> 20
 }
 
-/// Keys are empty, short, or longer than the format permits. The long ones differ only at their ends.
+/// Keys are empty, short, or longer than the format permits. The long ones differ only at their
+/// ends.
 fn key(number: u64) -> Vec<u8> {
     let len = [0, 1, 0, 0, 1014, 0, 1015, 0, 1016, 0][number as usize % 10] + if number == 77 { 70_000 } else { 0 };
     if number == 0 { Vec::new() } else { [vec![7; len], (number as u16).to_be_bytes().to_vec()].concat() }
@@ -298,7 +300,8 @@ fn filled(byte: u8) -> Place {
     place
 }
 
-/// Writes each of the `damages` of a file over it in turn, and returns how many gave a read an error.
+/// Writes each of the `damages` of a file over it in turn, and returns how many gave a read an
+/// error.
 fn count_errors(place: &Place, damages: impl Fn(&Path, &[u8]) -> Vec<(usize, Vec<u8>)>) -> usize {
     let (expected, mut errors) = (contents(&*place.open(true).unwrap().version(), 0).unwrap(), 0);
     for (path, bytes) in place.files() {

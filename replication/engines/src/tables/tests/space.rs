@@ -137,7 +137,8 @@ fn overwriting_many_runs_keeps_the_reserve() {
 fn overwrites_and_deletes_need_no_more_than_the_floor() {
     for value_len in [60_000, 100] {
         let mut table = Table::with_data(2 * DISK.floor(), value_len);
-        // Half a checkpoint. The first merge needs some of it, because it cuts the data into more files.
+        // Half a checkpoint. The first merge needs some of it, because it cuts the data into more
+        // files.
         table.leave(DISK.floor() + DISK.floor() / 8);
         table.overwrite(5);
         table.checkpoint(table.rows / 4, None);

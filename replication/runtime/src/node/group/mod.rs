@@ -480,6 +480,7 @@ impl Group {
 /// services see it.
 #[expect(clippy::disallowed_methods, reason = "the node core alone decides what enters replicated state")]
 fn time_of_day() -> UnixTime {
-    // A clock that is set before 1970 counts as wrong, like any other that disagrees with the members.
+    // A clock that is set before 1970 counts as wrong, like any other that disagrees with the
+    // members.
     SystemTime::now().try_into().unwrap_or(UnixTime::EPOCH)
 }

@@ -1,5 +1,5 @@
 //! The snapshot thread: it writes snapshots, reads them for other nodes and stores received ones
-//! (protocol.md §7.4).
+//! (docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins).
 //!
 //! It does one job at a time. The node core limits the number of waiting jobs, because it has only
 //! a limited number of chunks in flight.

@@ -2,9 +2,9 @@
 //! ([`WakeFlag`]) and a ring that returns buffers ([`return_ring`]). Workers share only a
 //! [`JobQueue`].
 //!
-//! Only that queue blocks, and nothing uses `unsafe`. Each file is model-checked: with `--cfg
-//! loom`, its atomics are those of loom. Its `loom_tests` run through the interleavings and values
-//! that the memory model permits, for the queue with at most two preemptions.
+//! Only that queue blocks, and nothing uses `unsafe`. Each file is model-checked: with
+//! `--cfg loom`, its atomics are those of loom. Its `loom_tests` run through the interleavings and
+//! values that the memory model permits, for the queue with at most two preemptions.
 
 mod job_queue;
 mod return_ring;

@@ -77,8 +77,8 @@ impl Arrivals {
         self.next = now + INTERVAL;
         let received = |socket: SocketId| sockets.datapath().counters(socket).received_datagrams;
         let address = |socket| sockets.datapath().local_address(socket);
-        // Without multicast, clients on other machines send everything to `requests` (protocol.md
-        // §7.16).
+        // Without multicast, clients on other machines send everything to `requests`
+        // (docs/internals/protocol/networks.md#clients-behind-nat).
         let requests = received(GROUP_REQUESTS) + if sockets.has(PEER_GROUP) { 0 } else { received(REQUESTS) };
         if address(GROUP_REQUESTS).port() != 0 && self.requests.is_silent(now, requests, bodies_fetched) {
             tracing::warn!(

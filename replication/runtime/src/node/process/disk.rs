@@ -1,5 +1,6 @@
 //! The disk thread, which writes the log of a durable node so that the network thread never waits
-//! for the disk (protocol.md §5.5, §6.2).
+//! for the disk (docs/internals/protocol/normal-case.md#acknowledgement,
+//! docs/internals/protocol/invariants.md#no-acknowledgement-without-the-body).
 //!
 //! One sync makes all batches safe that were waiting when it began (group commit), so a slower disk
 //! leads to larger groups. The node core limits the number of waiting batches: while its data is
@@ -132,7 +133,8 @@ struct Queue {
 #[derive(Default)]
 struct Waiting {
     batches: Vec<Persist>,
-    /// Whether the disk thread needs a wake-up. A notification is a system call even if nobody waits.
+    /// Whether the disk thread needs a wake-up. A notification is a system call even if nobody
+    /// waits.
     is_asleep: bool,
     /// Whether the network thread has added its last batch.
     is_closed: bool,
@@ -262,7 +264,8 @@ mod tests {
         let (end, total) = (clock.now() + GUARD, 3000);
         let (mut next, mut safe) = (1, 0);
         while safe < total {
-            // Bursts of different lengths, so that the disk thread falls asleep in some of the pauses.
+            // Bursts of different lengths, so that the disk thread falls asleep in some of the
+            // pauses.
             let burst = next % 7 + 1;
             for _ in 0..burst.min(total + 1 - next) {
                 disk.push(batch(next));

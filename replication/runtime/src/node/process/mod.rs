@@ -45,7 +45,7 @@ use crate::storage::{Activity, DiskStorage};
 
 /// Maximum number of datagrams read from one client socket before the node reads its other sockets.
 /// It exceeds [`PEER_BUDGET`] because the node must read request bodies before it reports them as
-/// missing (protocol.md §5.5).
+/// missing (docs/internals/protocol/normal-case.md#acknowledgement).
 const CLIENT_BUDGET: usize = 512;
 /// Maximum number of datagrams read from one peer socket before the other sockets have their turn.
 const PEER_BUDGET: usize = 256;

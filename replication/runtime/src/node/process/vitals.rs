@@ -16,8 +16,8 @@ use crate::storage::{Activity, files};
 
 /// Interval between two measurements of the free disk space.
 const INTERVAL: Duration = Duration::from_millis(100);
-/// The interval within `NEAR_FLOOR_BYTES` of the floor. Otherwise the WAL that a node holds for others
-/// could cross the whole reserve of a small disk between two measurements.
+/// The interval within `NEAR_FLOOR_BYTES` of the floor. Otherwise the WAL that a node holds for
+/// others could cross the whole reserve of a small disk between two measurements.
 const INTERVAL_NEAR_FLOOR: Duration = Duration::from_millis(10);
 const NEAR_FLOOR_BYTES: u64 = 128 << 20;
 

@@ -137,7 +137,8 @@ fn an_idle_store_keeps_its_vote_without_its_last_page() {
     assert_eq!(copy.load().1.hard_state, vote);
 }
 
-/// Only the safety marker has the damaged vote, and the first write of the next process replaces it.
+/// Only the safety marker has the damaged vote, and the first write of the next process replaces
+/// it.
 #[test]
 fn a_vote_that_a_start_has_recovered_survives_a_power_loss_without_syncs() {
     let directory = TestStore::new();
@@ -180,7 +181,8 @@ fn a_closed_store_knows_the_entries_of_a_lost_end() {
     assert_eq!(expected.repair(&directory), Ok(vec![7]));
 }
 
-/// A store creates the directory of its manifest before its first segment, so no crash leaves this state.
+/// A store creates the directory of its manifest before its first segment, so no crash leaves this
+/// state.
 #[test]
 fn an_unused_segment_without_a_manifest_is_damage() {
     let directory = TestStore::new();

@@ -17,7 +17,8 @@ fn marked() -> TestStore {
     directory
 }
 
-/// Writes the entry `index` and a safety marker. Returns a copy of the disk in which that batch is damaged.
+/// Writes the entry `index` and a safety marker. Returns a copy of the disk in which that batch is
+/// damaged.
 fn write_damaged(directory: &TestStore, store: &mut DiskStorage, index: LogIndex, len: usize) -> TestStore {
     let at = store.current_mut().len() as usize;
     write_synced(store, index, &[1], len);

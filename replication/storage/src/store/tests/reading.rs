@@ -140,7 +140,8 @@ fn a_start_reads_nothing_before_its_bookmark_and_a_reader_skips_damage_there() {
     whole.file("bookmark").remove();
     assert_eq!(whole.try_load().as_ref(), Ok(&contents));
 
-    // Without its bookmark, this store could not learn that the lost batch has changed nothing else.
+    // Without its bookmark, this store could not learn that the lost batch has changed nothing
+    // else.
     let unreadable = directory.copy();
     unreadable.segment(1).remove();
     assert_eq!(unreadable.open().unwrap().load().as_ref(), Ok(&contents.stored));

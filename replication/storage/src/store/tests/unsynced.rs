@@ -54,8 +54,8 @@ fn a_damaged_last_batch_is_detected() {
     assert!(matches!(load(&copy), Err(StorageError::Damaged(_))));
 }
 
-/// Creates a store with two batches, and does not close it. Returns its
-/// segment before and after the second batch, and the offsets of that batch.
+/// Creates a store with two batches, and does not close it. Returns its segment before and after
+/// the second batch, and the offsets of that batch.
 fn second_batch() -> (TestStore, [Vec<u8>; 2], usize, usize) {
     let directory = TestStore::new();
     let (mut store, _) = load(&directory).unwrap();

@@ -39,8 +39,9 @@ impl Leaders {
         }
     }
 
-    /// Returns an entry that any leader of `cluster` had executed when it answered a query that was sent
-    /// at `time`. Returns `None` if the leader has changed since, because then either may have answered.
+    /// Returns an entry that any leader of `cluster` had executed when it answered a query that was
+    /// sent at `time`. Returns `None` if the leader has changed since, because then either may have
+    /// answered.
     pub(super) fn executed_at(&self, cluster: ClusterId, time: Instant) -> Option<LogIndex> {
         let position = self.samples.partition_point(|sample| sample.at <= time).checked_sub(1)?;
         let first = self.samples[position].leader.filter(|leader| leader.cluster == cluster)?;

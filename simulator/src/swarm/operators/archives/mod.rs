@@ -1,4 +1,5 @@
-//! Continuous backup with the real [`Archiver`], while the cluster and the archiver's machine have faults.
+//! Continuous backup with the real [`Archiver`], while the cluster and the archiver's machine have
+//! faults.
 //!
 //! - A replay to any entry or time of a listed range gives the state that the replicas had there.
 //! - Whatever [`Status::age`] has claimed to be recoverable is so, also after a power loss.
@@ -32,8 +33,8 @@ use crate::{World, WorldConfig};
 /// The directory of the archive, on the operator's machine.
 pub const DIRECTORY: &str = "/archive";
 
-/// Share of the archiver's claims that are checked immediately. Listing the archive for each would be
-/// slow, and the next check covers the earlier claims.
+/// Share of the archiver's claims that are checked immediately. Listing the archive for each would
+/// be slow, and the next check covers the earlier claims.
 const CLAIMS_CHECKED: f64 = 0.25;
 
 /// A machine on which a supervisor runs `cluster backup --follow`.
@@ -51,15 +52,15 @@ pub struct Archiving {
     leaders: Leaders,
     /// For each cluster: the entry up to which the archiver has claimed that it can be recovered.
     claimed: BTreeMap<ClusterId, LogIndex>,
-    /// Whether to check the claims after the last event of this poll. One poll can have a new claim and
-    /// then a pruning that deletes a replaced cluster. A check between these two events would see the
-    /// pruned disk, but still demand the entries of that cluster.
+    /// Whether to check the claims after the last event of this poll. One poll can have a new claim
+    /// and then a pruning that deletes a replaced cluster. A check between these two events would
+    /// see the pruned disk, but still demand the entries of that cluster.
     are_claims_due: bool,
 }
 
 impl Archiving {
-    /// Gives a world the hosts for an archiver, and makes it record the states with which replays are
-    /// compared.
+    /// Gives a world the hosts for an archiver, and makes it record the states with which replays
+    /// are compared.
     pub fn configure(config: &mut WorldConfig) {
         config.operators = TERMINALS_WITH_ARCHIVER;
         config.records_states = true;
@@ -82,7 +83,8 @@ impl Archiving {
         }
     }
 
-    /// Creates a machine with random intervals and sizes, which are small enough to matter in a run.
+    /// Creates a machine with random intervals and sizes, which are small enough to matter in a
+    /// run.
     pub fn random(seed: u64) -> Self {
         let mut rng = stream(seed, "archiver options", 0);
         let mut pick = |values: &[u64]| *values.choose(&mut rng).expect("the list is not empty");
@@ -109,12 +111,14 @@ impl Archiving {
         self.status
     }
 
-    /// Returns whether the archiver has claimed that `cluster` can be recovered up to the entry `index`.
+    /// Returns whether the archiver has claimed that `cluster` can be recovered up to the entry
+    /// `index`.
     pub fn has_reached(&self, cluster: ClusterId, index: LogIndex) -> bool {
         self.claimed.get(&cluster).is_some_and(|claimed| *claimed >= index)
     }
 
-    /// Describes what is missing, unless the archive has every entry that a client has seen acknowledged.
+    /// Describes what is missing, unless the archive has every entry that a client has seen
+    /// acknowledged.
     pub(crate) fn unfinished(&self, world: &World) -> Option<String> {
         let cluster = world.node(world.leader()?)?.cluster();
         let acknowledged = world.clients().acknowledged();
@@ -154,8 +158,8 @@ impl Archiving {
         }
     }
 
-    /// Injects a random fault into the machine. After a crash, the archiver restarts immediately. The
-    /// other faults last until the next [`start`](Self::start).
+    /// Injects a random fault into the machine. After a crash, the archiver restarts immediately.
+    /// The other faults last until the next [`start`](Self::start).
     pub fn disturb(&mut self, world: &mut World, rng: &mut SmallRng) {
         match rng.random_range(0..6) {
             0 => self.kill(world),

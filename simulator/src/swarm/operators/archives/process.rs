@@ -1,5 +1,5 @@
-//! One process of `cluster backup --follow`. Like the real command, it follows the log on one terminal,
-//! and takes its bases on another.
+//! One process of `cluster backup --follow`. Like the real command, it follows the log on one
+//! terminal, and takes its bases on another.
 
 use std::cell::RefCell;
 use std::path::Path;
@@ -27,7 +27,8 @@ pub(super) enum Event {
         now: Instant,
         status: Status,
     },
-    /// Expired files were deleted, perhaps including all files of the clusters other than `cluster`.
+    /// Expired files were deleted, perhaps including all files of the clusters other than
+    /// `cluster`.
     Pruned {
         cluster: ClusterId,
     },

@@ -93,8 +93,8 @@ pub(super) fn replay(
     Ok(opened)
 }
 
-/// Draws the time of an entry in `range`, or the nanosecond before it. The time of the last entry is left
-/// out, because the missing entry after it may have that time too.
+/// Draws the time of an entry in `range`, or the nanosecond before it. The time of the last entry
+/// is left out, because the missing entry after it may have that time too.
 fn random_time(world: &World, history: &History, range: &Range, rng: &mut SmallRng) -> Option<Target> {
     let time_of = |index| world.checkers().archived().time(history.cluster(), index);
     let of_entry = time_of(rng.random_range(range.first..=range.last))?;

@@ -17,8 +17,8 @@ use r2p2::Instant;
 
 use super::workload::{Requests, Shape, Workload};
 
-/// Interval at which the due operations are submitted together. They then share requests, so that the
-/// cost of the datagrams does not hide that of the tables.
+/// Interval at which the due operations are submitted together. They then share requests, so that
+/// the cost of the datagrams does not hide that of the tables.
 const BURST_EVERY: Duration = Duration::from_millis(40);
 /// Writes in flight while the state is filled.
 const FILL_WINDOW: usize = 256;
@@ -180,7 +180,8 @@ struct Watchers {
 }
 
 impl Watchers {
-    /// Starts with the dead watchers that the steady state has, so that the first minute is no cheaper.
+    /// Starts with the dead watchers that the steady state has, so that the first minute is no
+    /// cheaper.
     fn new(options: &ClientOptions) -> Result<Self, BoxError> {
         let mut watchers = Self { options: options.clone(), clients: VecDeque::new(), next_at: Instant::ZERO };
         for lives in 1..=DEAD_WATCHERS {

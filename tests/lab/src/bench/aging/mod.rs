@@ -32,8 +32,8 @@ use self::subject::Subject;
 use self::workload::{OTHER_VALUE_LEN, Shape, Workload};
 
 const NODES: u16 = 3;
-/// Length of the first and the last period, which are compared, and the time between two chores.
-/// A short run has shorter periods.
+/// Length of the first and the last period, which are compared, and the time between two chores. A
+/// short run has shorter periods.
 const PERIOD_MAX: Duration = Duration::from_secs(60);
 const PERIODS_MIN: u32 = 6;
 const SAMPLES_PER_PERIOD: u32 = 6;
@@ -45,12 +45,12 @@ const CHORES: [Chore; 3] = [Chore::Backup, Chore::Restart, Chore::Replace];
 
 /// Check that queues, caches and watchers keep the speed of their first minute.
 ///
-/// Runs each workload on its own cluster of three durable nodes, all at the same time, with a cgroup
-/// that limits each node's memory. Every minute it takes a backup, restarts a node, or replaces one.
-/// The files are in $TMPDIR, which must be on a disk.
+/// Runs each workload on its own cluster of three durable nodes, all at the same time, with a
+/// cgroup that limits each node's memory. Every minute it takes a backup, restarts a node, or
+/// replaces one. The files are in $TMPDIR, which must be on a disk.
 ///
-/// The run fails if a node dies, if an operation gets a wrong reply or none, or if an
-/// operation takes over 1.3 times as much CPU time in the last minute as in the first.
+/// The run fails if a node dies, if an operation gets a wrong reply or none, or if an operation
+/// takes over 1.3 times as much CPU time in the last minute as in the first.
 #[derive(clap::Args, Debug)]
 #[command(
     after_help = "Exit code 1 if the run fails. Ctrl-C ends it early; the data so far is judged.\n\nExamples:\n  \
@@ -167,7 +167,8 @@ impl Run<'_> {
         loop {
             let filled = self.subjects.iter().map(Subject::filled).fold(1.0, f64::min);
             self.bar.set_share(filled);
-            // A node that has fallen behind during the fill would make the first minute look expensive.
+            // A node that has fallen behind during the fill would make the first minute look
+            // expensive.
             if filled >= 1.0 && self.subjects.iter().all(Subject::is_settled) {
                 return Ok(true);
             }

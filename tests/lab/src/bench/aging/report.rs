@@ -80,9 +80,11 @@ impl History {
         self.samples.iter().map(bytes).max().unwrap_or(0) as f64 / MIB
     }
 
-    /// Checks that no operation has failed, and that the last `period` was about as cheap as the first.
+    /// Checks that no operation has failed, and that the last `period` was about as cheap as the
+    /// first.
     pub(super) fn checks(&self, period: Duration) -> [Check; 2] {
-        // The fill of the other clusters saturates the machine on purpose, so earlier failures only cause a warning.
+        // The fill of the other clusters saturates the machine on purpose, so earlier failures only
+        // cause a warning.
         let failed: u64 = self.steady().iter().map(|sample| sample.failed).sum();
         let [first, last] = self.cpu_at_ends(period);
         let slowdown = last / first;
@@ -103,7 +105,8 @@ impl History {
         ]
     }
 
-    /// Returns a warning if operations failed before the measurement, which the checks do not cover.
+    /// Returns a warning if operations failed before the measurement, which the checks do not
+    /// cover.
     pub(super) fn warning(&self) -> Option<String> {
         let failed = self.samples.first()?.failed;
         if failed == 0 {

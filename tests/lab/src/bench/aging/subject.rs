@@ -41,8 +41,8 @@ pub(super) struct Subject {
 }
 
 impl Subject {
-    /// Starts a cluster and its load. `limit` is the memory of each node. Returns `None` if the user
-    /// interrupts the start.
+    /// Starts a cluster and its load. `limit` is the memory of each node. Returns `None` if the
+    /// user interrupts the start.
     pub(super) fn start(
         workload: Workload,
         shape: Shape,

@@ -100,7 +100,8 @@ impl Requests {
             (None, Workload::Queue) => encode(&JobRequest::Store("x".repeat(OTHER_VALUE_LEN))),
             (None, _) => Request::Set { key: key("other", number), value: value(OTHER_VALUE_LEN) }.encode(),
             (Some(row), Workload::Cache) => {
-                // In the steady state, the ages of the values are exponential, and some have expired.
+                // In the steady state, the ages of the values are exponential, and some have
+                // expired.
                 let age = -self.rng.random::<f64>().ln();
                 let ttl = self.ttl().mul_f64((1.0 - age).max(0.0)) + Duration::from_millis(1);
                 Request::SetFor { key: key("row", row), value: value(VALUE_LEN), ttl }.encode()
@@ -146,7 +147,8 @@ impl Requests {
         }
     }
 
-    /// The mean time between two writes of a key. Then 63 % of the values are renewed, and the rest expire.
+    /// The mean time between two writes of a key. Then 63 % of the values are renewed, and the rest
+    /// expire.
     fn ttl(&self) -> Duration {
         Duration::from_secs_f64(self.shape.rows as f64 / (self.shape.rate / 2.0))
     }

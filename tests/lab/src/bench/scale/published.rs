@@ -92,7 +92,8 @@ pub(super) static EXPERIMENTS: [Published; 8] = [
         figure: 9,
         preset: SHORT_WRITES,
         source: Source::Graph,
-        // Figure 9 has no unreplicated server. This rate is that of figure 7, which has the same load.
+        // Figure 9 has no unreplicated server. This rate is that of figure 7, which has the same
+        // load.
         server_rate: 986.0,
         points: &[
             point(Raft, 3, 985.0),

@@ -29,15 +29,16 @@ pub struct Args {
     data_dir: String,
 }
 
-/// Returns the members of a cluster with these ports: for each node that of its API, then that of Raft.
+/// Returns the members of a cluster with these ports: for each node that of its API, then that of
+/// Raft.
 pub fn members(ports: &[u16]) -> Vec<Node> {
     let address = |port| format!("127.0.0.1:{port}");
     let member = |(id, ports): (u64, &[u16])| Node { id, addr_api: address(ports[0]), addr_raft: address(ports[1]) };
     (1..).zip(ports.chunks_exact(2)).map(member).collect()
 }
 
-/// Runs a node. Each line on stdin is a [`load::Load`] in JSON, which the node runs with its embedded
-/// client. It replies with a [`load::Measurement`] on stdout.
+/// Runs a node. Each line on stdin is a [`load::Load`] in JSON, which the node runs with its
+/// embedded client. It replies with a [`load::Measurement`] on stdout.
 pub fn run(args: &Args) -> Result<()> {
     crate::runtime::builder().build()?.block_on(serve(args))
 }

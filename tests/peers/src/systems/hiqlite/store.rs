@@ -21,7 +21,8 @@ pub enum Cache {
     Records,
 }
 
-/// A client that uses the cache for [`Durability::Memory`], and otherwise SQLite. Each has its own Raft group.
+/// A client that uses the cache for [`Durability::Memory`], and otherwise SQLite. Each has its own
+/// Raft group.
 #[derive(Clone)]
 pub struct Connection {
     client: Client,
@@ -40,7 +41,8 @@ impl Connection {
         Ok(Self::new(client, durability))
     }
 
-    /// Returns the id of the leader. Fails unless all nodes vote, because a smaller quorum would be faster.
+    /// Returns the id of the leader. Fails unless all nodes vote, because a smaller quorum would be
+    /// faster.
     pub async fn leader(&self) -> Result<u64> {
         let metrics = match self.durability {
             Durability::Memory => self.client.metrics_cache().await?,

@@ -1,4 +1,5 @@
-//! Something happens to one operation of a bundle, or to the bundle as a whole (protocol.md §3.8).
+//! Something happens to one operation of a bundle, or to the bundle as a whole
+//! (docs/internals/protocol/bundles.md).
 
 use std::time::Duration;
 
@@ -61,8 +62,8 @@ impl StateMachine for Fragile {
     }
 }
 
-/// Returns a cluster whose client puts up to eight operations into a bundle, because earlier ones have
-/// shared their replies.
+/// Returns a cluster whose client puts up to eight operations into a bundle, because earlier ones
+/// have shared their replies.
 fn bundling(change: impl FnOnce(&mut WorldConfig)) -> Scenario {
     let setup = Scenario::cluster(3).with(|config| config.client.bundle_max = BUNDLE_MAX.into());
     let mut s = setup.with(change).of(Fragile::default);
@@ -153,8 +154,8 @@ fn one_operation_times_out_and_the_others_are_answered() {
     assert_eq!(s.get(1), 1110);
 }
 
-/// §3.8 [the client retransmits a write that its caller has cancelled, and it is executed after a
-/// later one]
+/// docs/internals/protocol/bundles.md [the client retransmits a write that its caller has
+/// cancelled, and it is executed after a later one]
 #[test]
 fn a_cancelled_operation_is_not_repeated_and_a_late_bundle_cannot_execute_it() {
     let mut s = bundling(|_| {});
@@ -184,7 +185,8 @@ fn only_the_operations_that_panic_are_skipped() {
             });
             s.run_for(10 * MS);
             let before = s.last(leader);
-            // Neither a late copy of an earlier command nor one for another operation decides anything.
+            // Neither a late copy of an earlier command nor one for another operation decides
+            // anything.
             for other in (0..4).filter(|other| *other != position) {
                 assert_eq!(s.cluster_mut().command(skip(other)).is_ok(), fatal[..earlier].contains(&other));
             }
@@ -284,8 +286,9 @@ fn nodes_that_restart_between_two_skips_of_one_bundle_wait_for_the_second() {
     assert!((1..=3).all(|id| s.applier(id).unwrap().halt().is_none()));
 }
 
-/// §7.9: the leader fills its window behind the entry. The followers have to take all of that, because
-/// the decision comes after it. All nodes then still need their first entries.
+/// docs/internals/protocol/divergence.md#panics: the leader fills its window behind the entry. The
+/// followers have to take all of that, because the decision comes after it. All nodes then still
+/// need their first entries.
 #[test]
 fn a_panic_is_skipped_on_small_disks_while_large_writes_wait() {
     let mut s = bundling(|config| {

@@ -1,4 +1,6 @@
-//! Clients follow their group when its members change (protocol.md §7.6, §7.10).
+//! Clients follow their group when its members change
+//! (docs/internals/protocol/membership.md#membership,
+//! docs/internals/protocol/membership.md#clients-and-a-group-that-changes).
 
 use hovercraft_core::{Mode, NodeId};
 use lab::Scenario;

@@ -1,5 +1,5 @@
 //! Clients that introduce themselves, and refusals that outlast a change of the version
-//! (protocol.md §3.3).
+//! (docs/internals/protocol/sessions.md).
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -101,7 +101,8 @@ fn reason(outcome: Outcome) -> String {
     reason
 }
 
-/// §3.3 [the bytes of a request for another service decode as a valid `Add`, and are executed]
+/// docs/internals/protocol/sessions.md [the bytes of a request for another service decode as a
+/// valid `Add`, and are executed]
 #[test]
 fn a_client_of_another_service_is_refused_in_every_mode() {
     for (mode, nodes) in [(Mode::Hovercraft, 3), (Mode::Raft, 3), (Mode::Unreplicated, 1)] {
@@ -132,7 +133,8 @@ fn a_client_hello_is_carried_whatever_the_limit_on_requests_is() {
     }
 }
 
-/// §7.16: each node hears another port, so each copy of the ClientHello has its own identity.
+/// docs/internals/protocol/networks.md#clients-behind-nat: each node hears another port, so each
+/// copy of the ClientHello has its own identity.
 #[test]
 fn a_client_behind_a_symmetric_nat_opens_one_session() {
     let mut s = cluster_for(&ClientHello::default().named("service"), 3)
@@ -150,8 +152,8 @@ fn a_client_behind_a_symmetric_nat_opens_one_session() {
     assert_eq!(s.applier(1).expect("it runs").counters().sessions_opened, 6);
 }
 
-/// §3.3 [a refusal is delayed, the version changes, the retransmission is executed, and the caller
-/// tries again]
+/// docs/internals/protocol/sessions.md [a refusal is delayed, the version changes, the
+/// retransmission is executed, and the caller tries again]
 #[test]
 fn a_delayed_refusal_stays_the_reply_after_the_version_has_changed() {
     let mut s = old_cluster_for::<new::Sum>();
@@ -201,7 +203,8 @@ fn a_follower_repeats_a_refusal_after_the_version_has_changed() {
     assert!(reason(s.client(0).end(1).remove(0).outcome).contains("version 1"));
 }
 
-/// §3.3 [after a migration, the bytes of an old client's read are a write]
+/// docs/internals/protocol/sessions.md [after a migration, the bytes of an old client's read are a
+/// write]
 #[test]
 fn an_old_client_is_refused_after_a_migration() {
     let mut s = old_cluster_for::<old::Sum>();

@@ -1,5 +1,6 @@
-//! Clients that have proved themselves with a key (protocol.md §3.5). The process that opens a
-//! sealed packet puts the number and the rights of the key into its header. Here the test does so.
+//! Clients that have proved themselves with a key (docs/internals/protocol/keys.md). The process
+//! that opens a sealed packet puts the number and the rights of the key into its header. Here the
+//! test does so.
 
 use hovercraft_core::admin::{AdminCommand, AdminReply, MembersReport, Query, RefusalReason};
 use hovercraft_core::service::{Typed, decode, encode, with_key};
@@ -240,8 +241,8 @@ fn one_client_cannot_change_the_leader() {
     }
 }
 
-/// §7.1 Without the rule: two clients send only to followers, and each new leader hands over at
-/// once.
+/// docs/internals/protocol/loss.md#missing-body Without the rule: two clients send only to
+/// followers, and each new leader hands over at once.
 #[test]
 fn two_clients_change_the_leader_ever_more_rarely() {
     let window = 50 * MS;

@@ -1,4 +1,5 @@
-//! Requests and replies of many packets, on links that are narrow or lose some (protocol.md §3.2).
+//! Requests and replies of many packets, on links that are narrow or lose some
+//! (docs/internals/protocol/wire.md#multi-packet-messages).
 
 use std::cell::Cell;
 use std::time::Duration;
@@ -28,7 +29,8 @@ fn sum(experiment: &Experiment, counter: fn(&ClientCounters) -> u64) -> u64 {
     experiment.world().clients().iter().map(|client| counter(client.counters())).sum()
 }
 
-/// §3.2 [a reply that is longer than the queue of a link is repeated without end]
+/// docs/internals/protocol/wire.md#multi-packet-messages [a reply that is longer than the queue of
+/// a link is repeated without end]
 ///
 /// The replies fill most of the link, and another client's short requests stay fast.
 #[test]
@@ -42,7 +44,8 @@ fn a_long_reply_does_not_fill_the_queue_of_a_link() {
     assert!(long.answered() >= 6 && short.latency(0.99) < SECOND / 20, "{long}; {short}");
 }
 
-/// §3.2: a read is not executed again for a lost packet of its reply. Hardly any reply arrives whole.
+/// docs/internals/protocol/wire.md#multi-packet-messages: a read is not executed again for a lost
+/// packet of its reply. Hardly any reply arrives whole.
 #[test]
 fn only_the_lost_packets_of_a_reply_are_sent_again() {
     let setup = Setup { class: Class::Read, reply_len: 300_000, ..narrow(1) };
@@ -53,7 +56,8 @@ fn only_the_lost_packets_of_a_reply_are_sent_again() {
     assert!(measured.answered() >= 8 && received < (measured.answered() + 1) * 280, "{measured}, {received} packets");
 }
 
-/// §3.2: the node that has begun a reply is gone, and the client gets the reply from another one.
+/// docs/internals/protocol/wire.md#multi-packet-messages: the node that has begun a reply is gone,
+/// and the client gets the reply from another one.
 #[test]
 fn a_client_retransmits_its_request_when_its_pulls_get_no_reply() {
     let setup = Setup { class: Class::Read, reply_len: 100_000, ..narrow(1) };
@@ -71,7 +75,8 @@ fn a_client_retransmits_its_request_when_its_pulls_get_no_reply() {
     assert!(measured.answered() > 0 && sum(&experiment, |counters| counters.pulls_retransmitted) > 0, "{measured}");
 }
 
-/// §3.2 [copies of requests that only wait keep a link full, at 80 % load]
+/// docs/internals/protocol/wire.md#multi-packet-messages [copies of requests that only wait keep a
+/// link full, at 80 % load]
 ///
 /// Each client has measured its round trip with a short request, and so times out early.
 #[test]
@@ -83,7 +88,8 @@ fn long_requests_that_wait_on_a_link_are_not_repeated() {
     assert!(measured.goodput() > 230.0, "{measured}");
 }
 
-/// §3.2: the nodes name the packets that they lack, and the client repeats only those.
+/// docs/internals/protocol/wire.md#multi-packet-messages: the nodes name the packets that they
+/// lack, and the client repeats only those.
 #[test]
 fn only_the_lost_packets_of_a_request_are_sent_again() {
     let setup = Setup { len: 60_000, ..narrow(1) };
@@ -94,7 +100,8 @@ fn only_the_lost_packets_of_a_request_are_sent_again() {
     assert!(measured.answered() >= 30 && sent < (measured.answered() + 1) * 60, "{measured}, {sent} packets");
 }
 
-/// §7.1 [at 5 % loss, one of ten replies with a body of 60 kB arrives whole]
+/// docs/internals/protocol/loss.md#missing-body [at 5 % loss, one of ten replies with a body of 60
+/// kB arrives whole]
 ///
 /// No follower hears the client, and every 31st packet between the nodes is lost.
 #[test]

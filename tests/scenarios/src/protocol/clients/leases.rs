@@ -1,4 +1,4 @@
-//! Sessions that their clients keep alive (protocol.md §5.11).
+//! Sessions that their clients keep alive (docs/internals/protocol/services.md#session-updates).
 
 use std::time::Duration;
 
@@ -17,8 +17,9 @@ fn cluster() -> Scenario {
     cluster.with(|config| (config.client.session_expiry, config.client.direct_reads) = (Some(EXPIRY), true)).registers()
 }
 
-/// §5.11 Without the rule: after slow replies the client retransmits its keep-alive only when the
-/// session has expired. The swarm found this with seed 18442243200650684355.
+/// docs/internals/protocol/services.md#session-updates Without the rule: after slow replies the
+/// client retransmits its keep-alive only when the session has expired. The swarm found this with
+/// seed 18442243200650684355.
 #[test]
 fn a_short_session_survives_a_deaf_leader_after_slow_answers() {
     let expiry = 120 * MS;
@@ -50,7 +51,7 @@ fn behind_a_gateway() -> Scenario {
     s
 }
 
-/// §9 [under overload all idle sessions expire]
+/// docs/internals/protocol/flow-control.md [under overload all idle sessions expire]
 #[test]
 fn idle_sessions_survive_a_gateway_without_credits() {
     let mut s = behind_a_gateway();
@@ -62,8 +63,8 @@ fn idle_sessions_survive_a_gateway_without_credits() {
     assert_eq!(s.applier(1).map(|applier| applier.sessions().len()), Some(2));
 }
 
-/// §5.11 [the reply to a direct read arrives after the retransmission, and the client relies on an
-/// expired lease]
+/// docs/internals/protocol/services.md#session-updates [the reply to a direct read arrives after
+/// the retransmission, and the client relies on an expired lease]
 #[test]
 fn a_late_reply_to_a_direct_read_does_not_extend_a_lease() {
     let mut s = cluster();

@@ -1,4 +1,5 @@
-//! Direct reads: linearizable reads without a log entry (protocol.md §5.8).
+//! Direct reads: linearizable reads without a log entry
+//! (docs/internals/protocol/normal-case.md#direct-reads).
 
 use bytes::Bytes;
 use hovercraft_core::service::BoxError;
@@ -18,7 +19,8 @@ fn cluster(nodes: u16) -> Setup {
     Scenario::cluster(nodes).clients(2).with(|config| config.client.direct_reads = true)
 }
 
-/// A durable cluster whose clients behave like the shipped ones: they send a single read to all nodes.
+/// A durable cluster whose clients behave like the shipped ones: they send a single read to all
+/// nodes.
 fn durable(nodes: u16) -> Setup {
     cluster(nodes).durable().with(|config| config.client.single_reads_to_group = true)
 }
@@ -68,7 +70,8 @@ fn a_hundred_thousand_reads_need_no_write() {
     assert_eq!(s.total(|counters| counters.direct_reads_dropped_full), 0);
 }
 
-/// §5.8 [a follower answers a write before the leader knows that it is committed]
+/// docs/internals/protocol/normal-case.md#direct-reads [a follower answers a write before the
+/// leader knows that it is committed]
 #[test]
 fn a_read_sees_a_write_that_the_leader_has_not_committed_yet() {
     let mut s = cluster(3).registers();
@@ -88,7 +91,8 @@ fn a_read_sees_a_write_that_the_leader_has_not_committed_yet() {
     assert_eq!(s.client(1).values(12), [11; 12]);
 }
 
-/// §5.8 [the confirmations of an earlier round reach a deposed leader]
+/// docs/internals/protocol/normal-case.md#direct-reads [the confirmations of an earlier round reach
+/// a deposed leader]
 #[test]
 fn a_late_confirmation_does_not_count_for_a_later_read() {
     let mut s = durable(3).with(|config| config.client.retransmit_min = SECOND).registers();
@@ -136,8 +140,8 @@ fn a_confirmation_does_not_wait_for_the_disk() {
 
 const DEADLINE: Instant = Instant::from_nanos(2_000_000_000);
 
-/// A service with one timer. A read of `time` returns the log time, one of `deadline` whether [`DEADLINE`]
-/// has passed, and any other read whether the timer has fired.
+/// A service with one timer. A read of `time` returns the log time, one of `deadline` whether
+/// [`DEADLINE`] has passed, and any other read whether the timer has fired.
 #[derive(Default)]
 struct Alarm {
     has_rung: bool,
@@ -214,7 +218,8 @@ fn a_deadline_costs_one_entry_when_it_passes_and_none_before_or_after() {
     assert_eq!(s.counters(leader).direct_reads_postponed, postponed + 1);
 }
 
-/// The leader proposes a tick entry only for timers that it knows, and it has not executed this one.
+/// The leader proposes a tick entry only for timers that it knows, and it has not executed this
+/// one.
 #[test]
 fn a_read_waits_for_a_timer_that_was_due_before_it() {
     let mut s = cluster(3).with(|config| config.client.retransmit_min = SECOND).of(Alarm::default);
@@ -269,7 +274,7 @@ fn a_direct_read_waits_until_its_node_has_caught_up() {
     s.converge();
 }
 
-/// §5.8 [a deposed leader is asked for a read index]
+/// docs/internals/protocol/normal-case.md#direct-reads [a deposed leader is asked for a read index]
 ///
 /// 1. The old leader and node 2 pause. Acknowledgements for the old leader wait in its socket.
 /// 2. Another leader is elected and commits writes.
@@ -320,8 +325,7 @@ fn no_read_uses_a_log_position_from_a_deposed_leader() {
 
 /// A node must not use the reply to a question that it asked before it restarted.
 ///
-/// 1. Node 2 asks the leader for a read index. The reply is delayed, and node 2
-///    dies.
+/// 1. Node 2 asks the leader for a read index. The reply is delayed, and node 2 dies.
 /// 2. Other writes are committed. Node 2 restarts with an old log, gets new reads and asks again.
 /// 3. The delayed reply arrives. The new reads must wait for a position requested after the
 ///    restart.
@@ -365,8 +369,8 @@ fn a_restarted_node_ignores_positions_requested_before_the_restart() {
     s.converge();
 }
 
-/// §3.3: the next operation fences an abandoned write, and only the log can do that. So this read
-/// must go through the log.
+/// docs/internals/protocol/sessions.md: the next operation fences an abandoned write, and only the
+/// log can do that. So this read must go through the log.
 #[test]
 fn a_read_fences_an_abandoned_write() {
     let mut s = cluster(3).registers();

@@ -1,4 +1,5 @@
-//! Client operations that are retransmitted, abandoned or answered twice (protocol.md §3, §7.8).
+//! Client operations that are retransmitted, abandoned or answered twice
+//! (docs/internals/protocol/wire.md, docs/internals/protocol/loss.md#retransmission).
 
 use std::collections::BTreeSet;
 
@@ -17,8 +18,8 @@ use crate::common::{MS, SECOND};
 
 const CLIENT: Party = Party::Client(0);
 
-/// §3.3 [7 overtakes 6]: operations in flight at the same time may be ordered in any order. The
-/// execution of the later one must not fence the earlier one.
+/// docs/internals/protocol/sessions.md [7 overtakes 6]: operations in flight at the same time may
+/// be ordered in any order. The execution of the later one must not fence the earlier one.
 #[test]
 fn a_later_operation_may_overtake_an_earlier_one() {
     let mut s = Scenario::cluster(3).clients_send_once().registers();
@@ -48,7 +49,7 @@ fn after_an_abandoned_write() -> (Scenario, u16, Rule) {
     (s, leader, late)
 }
 
-/// §3.3 [a timed-out SET 1 executed after SET 2]
+/// docs/internals/protocol/sessions.md [a timed-out SET 1 executed after SET 2]
 ///
 /// 1. The client sends SET 1. The network delays all copies, and the client gives up.
 /// 2. The client sends SET 2 and gets the reply.
@@ -63,8 +64,9 @@ fn an_abandoned_write_is_fenced_by_the_next_one() {
     s.converge();
 }
 
-/// §3.3 [a timed-out SET 1 executed after SET 2]: as above, but the leader receives SET 2 only by
-/// Fetch from a follower. The fetched request must also say that SET 1 was given up.
+/// docs/internals/protocol/sessions.md [a timed-out SET 1 executed after SET 2]: as above, but the
+/// leader receives SET 2 only by Fetch from a follower. The fetched request must also say that SET
+/// 1 was given up.
 #[test]
 fn a_given_up_write_is_fenced_by_one_that_the_leader_fetches() {
     let (mut s, leader, late) = after_an_abandoned_write();
@@ -78,8 +80,8 @@ fn a_given_up_write_is_fenced_by_one_that_the_leader_fetches() {
     s.converge();
 }
 
-/// §3.3: a client gives up SET 1 while SET 2 waits to be ordered. The next copy of SET 2 says so,
-/// and the entry of SET 2 must state that too.
+/// docs/internals/protocol/sessions.md: a client gives up SET 1 while SET 2 waits to be ordered.
+/// The next copy of SET 2 says so, and the entry of SET 2 must state that too.
 ///
 /// 1. An increment of client 1 fills the leader's window, because its Appends are lost.
 /// 2. Client 0 sends SET 1, which the network delays, and SET 2, which waits at the leader.
@@ -110,7 +112,7 @@ fn a_write_is_fenced_by_a_later_copy_of_a_waiting_one() {
     s.converge();
 }
 
-/// §3.3 [an expired client retransmits an increment]
+/// docs/internals/protocol/sessions.md [an expired client retransmits an increment]
 ///
 /// 1. An increment is executed, but its reply is lost.
 /// 2. The session expires after 600 s without use.
@@ -146,7 +148,8 @@ fn a_retransmission_in_an_expired_session_is_not_executed() {
     }
 }
 
-/// §3.3: if there are too many sessions, the least recently used one ends.
+/// docs/internals/protocol/sessions.md: if there are too many sessions, the least recently used one
+/// ends.
 #[test]
 fn a_session_too_many_ends_the_one_that_was_unused_for_longest() {
     let mut s = Scenario::cluster(3).clients(3).with(|config| config.sessions.sessions_max = 2).registers();
@@ -158,8 +161,9 @@ fn a_session_too_many_ends_the_one_that_was_unused_for_longest() {
     s.converge();
 }
 
-/// §3.3 [a new leader one hour ahead expires all sessions]: log time continues from the last entry,
-/// and advances only while there is a leader. An hour without a leader must not expire sessions.
+/// docs/internals/protocol/sessions.md [a new leader one hour ahead expires all sessions]: log time
+/// continues from the last entry, and advances only while there is a leader. An hour without a
+/// leader must not expire sessions.
 #[test]
 fn an_hour_without_a_leader_expires_no_session() {
     let setup = Scenario::cluster(3).clients_send_once().with(|config| {
@@ -182,8 +186,10 @@ fn an_hour_without_a_leader_expires_no_session() {
     s.converge();
 }
 
-/// §5.7, §7.8: the replier dies after the entry is committed and before its reply arrives. The
-/// leader must answer the retransmission from the session's cache.
+/// docs/internals/protocol/normal-case.md#apply-and-reply,
+/// docs/internals/protocol/loss.md#retransmission: the replier dies after the entry is committed
+/// and before its reply arrives. The leader must answer the retransmission from the session's
+/// cache.
 #[test]
 fn the_leader_answers_again_after_the_replier_crashed() {
     for seed in 0..10 {
@@ -201,8 +207,9 @@ fn the_leader_answers_again_after_the_replier_crashed() {
     }
 }
 
-/// §3.2 [a read answered again by another replica at a later index must not fill the gaps of the
-/// first reply]: both replies have several packets, and both lose some.
+/// docs/internals/protocol/wire.md#multi-packet-messages [a read answered again by another replica
+/// at a later index must not fill the gaps of the first reply]: both replies have several packets,
+/// and both lose some.
 #[test]
 fn fragments_of_two_replies_are_not_mixed() {
     for seed in sample(0..20, 3) {
@@ -243,8 +250,8 @@ impl StateMachine for Wide {
     }
 }
 
-/// §1, §3.3: after 65 536 requests a sessionless client uses a rid again. It then names a new
-/// request, even if the body is the same.
+/// docs/reference/glossary.md, docs/internals/protocol/sessions.md: after 65 536 requests a
+/// sessionless client uses a rid again. It then names a new request, even if the body is the same.
 #[test]
 fn a_reused_rid_names_a_new_request() {
     let mut s = Scenario::cluster(3).registers();

@@ -1,4 +1,5 @@
-//! Clients without sessions, such as those of the published C implementation (protocol.md §3.3).
+//! Clients without sessions, such as those of the published C implementation
+//! (docs/internals/protocol/sessions.md).
 
 use std::time::Duration;
 
@@ -41,7 +42,8 @@ fn ask(s: &mut Scenario, from: Address, rid: u16, request: Request) -> usize {
     s.network_mut().mailbox(from).len()
 }
 
-/// §3.3 Without the rule: a client that counts from 1 is started again, and gets no reply for 6 s.
+/// docs/internals/protocol/sessions.md Without the rule: a client that counts from 1 is started
+/// again, and gets no reply for 6 s.
 #[test]
 fn a_restarted_client_gets_answers_to_the_same_reads() {
     let mut s = Scenario::cluster(3).registers();
@@ -56,7 +58,8 @@ fn a_restarted_client_gets_answers_to_the_same_reads() {
     }
 }
 
-/// §3.3 Without the rule: multicast is slower than the Append, and each read is answered twice.
+/// docs/internals/protocol/sessions.md Without the rule: multicast is slower than the Append, and
+/// each read is answered twice.
 #[test]
 fn a_read_that_reaches_a_follower_late_is_answered_once() {
     let mut s = Scenario::cluster(3).registers();
@@ -69,7 +72,8 @@ fn a_read_that_reaches_a_follower_late_is_answered_once() {
     assert_eq!(s.network_mut().mailbox(port(0)).len(), 1);
 }
 
-/// §3.3 [The C client has 128 ports and one counter, which wraps before any port has sent enough.]
+/// docs/internals/protocol/sessions.md [The C client has 128 ports and one counter, which wraps
+/// before any port has sent enough.]
 #[test]
 fn a_write_is_new_when_the_ids_of_its_host_have_wrapped() {
     let mut s = Scenario::cluster(3).with(|config| config.node.limits.plain.newer_max = 16).registers();
@@ -81,7 +85,8 @@ fn a_write_is_new_when_the_ids_of_its_host_have_wrapped() {
     }
 }
 
-/// §3.2 Without the rule: a client uses an id again within 20 ms, and waits for its ACK for ever.
+/// docs/internals/protocol/wire.md#multi-packet-messages Without the rule: a client uses an id
+/// again within 20 ms, and waits for its ACK for ever.
 #[test]
 fn long_requests_with_the_same_ids_are_acknowledged_again() {
     let mut s = Scenario::cluster(3).registers();
@@ -98,7 +103,8 @@ fn long_requests_with_the_same_ids_are_acknowledged_again() {
     }
 }
 
-/// §9 Without the rule: a restarted client receives the reply to a request of its last process.
+/// docs/internals/protocol/flow-control.md Without the rule: a restarted client receives the reply
+/// to a request of its last process.
 #[test]
 fn a_new_request_replaces_one_with_its_id_that_waits_in_the_router() {
     let mut s = routers::one_worker().registers();

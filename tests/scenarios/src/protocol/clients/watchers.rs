@@ -156,7 +156,8 @@ fn a_watcher_without_loss_sends_no_sack_and_gets_no_probe() {
     assert_eq!((sacks, watch.count(|applier| applier.messages_retransmitted + applier.message_probes_sent)), (0, 0));
 }
 
-/// §5.10 [at 3000 events a second and 1% loss, gaps open faster than a timeout closes them]
+/// docs/internals/protocol/services.md#events [at 3000 events a second and 1% loss, gaps open
+/// faster than a timeout closes them]
 #[test]
 fn lost_messages_are_repaired_as_fast_as_they_flow() {
     for (seed, per_milli, loss) in sample([(2, 3, 0.01), (3, 3, 0.05), (4, 30, 0.01), (5, 30, 0.05)], 1) {
@@ -211,7 +212,7 @@ fn a_deaf_leader_gets_sacks_from_its_followers() {
     assert!(watch.count(|applier| applier.messages_retransmitted) > 0 && watch.world.leader() == Some(leader));
 }
 
-/// §7.1: the leader hears the watcher, but not the writer.
+/// docs/internals/protocol/loss.md#missing-body: the leader hears the watcher, but not the writer.
 #[test]
 fn sacks_and_updates_do_not_hide_a_deaf_leader() {
     let mut watch = Watch::new(13, |_| ());
@@ -237,7 +238,8 @@ fn long_messages_are_completed_by_packets_of_several_copies() {
     assert!(retransmitted < 3 * 30, "{retransmitted} messages are retransmitted");
 }
 
-/// §5.10 [a backlog overflows the queue of a narrow link, again and again]
+/// docs/internals/protocol/services.md#events [a backlog overflows the queue of a narrow link,
+/// again and again]
 #[test]
 fn a_backlog_fills_a_narrow_link_and_does_not_overflow_it() {
     for len in [1000, LONG] {
@@ -247,7 +249,8 @@ fn a_backlog_fills_a_narrow_link_and_does_not_overflow_it() {
         });
         let outage = watch.lose(1.0);
         watch.publish(50, (LONG / len) as u64, len);
-        // The messages fill the link, which slows the writer down. Its last ones would be no backlog.
+        // The messages fill the link, which slows the writer down. Its last ones would be no
+        // backlog.
         assert!(watch.world.run_until(100 * MS, |world| world.client(WRITER).outstanding() == 0));
         watch.world.network_mut().remove_rule(outage);
         watch.event_bytes.set(0);
@@ -258,7 +261,8 @@ fn a_backlog_fills_a_narrow_link_and_does_not_overflow_it() {
     }
 }
 
-/// §5.10 [a dead client receives its oldest megabytes every 2 s]
+/// docs/internals/protocol/services.md#events [a dead client receives its oldest megabytes every 2
+/// s]
 #[test]
 fn a_silent_watcher_gets_small_probes_and_not_its_backlog() {
     let mut watch = Watch::new(11, |_| ());

@@ -1,4 +1,5 @@
-//! A bug of the service makes replicas differ (protocol.md §7.13).
+//! A bug of the service makes replicas differ
+//! (docs/internals/protocol/divergence.md#replicas-that-differ).
 
 use std::cell::Cell;
 
@@ -125,7 +126,8 @@ fn a_diverged_replica_serves_no_snapshot() {
     until_repaired(&mut s, worse);
 }
 
-/// §7.13 Without the rule: all replicas differ, each considers itself the wrong one, and none answers.
+/// docs/internals/protocol/divergence.md#replicas-that-differ Without the rule: all replicas
+/// differ, each considers itself the wrong one, and none answers.
 #[test]
 fn without_a_majority_replicas_only_report() {
     let mut s = Scenario::cluster(3).of(Hooked::<Buggy>::default);

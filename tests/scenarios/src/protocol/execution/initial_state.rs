@@ -1,4 +1,5 @@
-//! Nodes create different initial states, which no reply to a write reveals (protocol.md §7.13).
+//! Nodes create different initial states, which no reply to a write reveals
+//! (docs/internals/protocol/divergence.md#replicas-that-differ).
 
 use hovercraft_core::node::StopReason;
 use hovercraft_core::service::{Migration, Typed, encode};
@@ -75,8 +76,8 @@ fn the_initial_state_does_not_matter_after_a_snapshot() {
     assert_eq!(done(&s, follower), 3);
 }
 
-/// §7.13 Without the rule: a newer build replays the log, and mistakes its new field for a
-/// difference.
+/// docs/internals/protocol/divergence.md#replicas-that-differ Without the rule: a newer build
+/// replays the log, and mistakes its new field for a difference.
 #[test]
 fn an_upgrade_that_replays_the_whole_log_raises_no_alarm() {
     for program in [NEW_FIELD, MIGRATION] {
@@ -111,7 +112,8 @@ fn restart_with_other_data(s: &mut Scenario, id: u16) {
     s.node_mut(id).restart_with(OTHER_INITIAL_STATE);
 }
 
-/// Executes a write, and waits until the nodes have compared and stored its hash. Returns its index.
+/// Executes a write, and waits until the nodes have compared and stored its hash. Returns its
+/// index.
 fn write(s: &mut Scenario) -> LogIndex {
     let outcome = s.client(0).call((Class::Write, encode(&Request::Finish)));
     assert!(matches!(outcome, Outcome::Ok(_)), "{outcome:?}");

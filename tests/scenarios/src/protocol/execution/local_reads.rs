@@ -1,4 +1,4 @@
-//! The process of a node reads its own replica (protocol.md §5.13).
+//! The process of a node reads its own replica (docs/internals/protocol/services.md#local-reads).
 
 use std::cell::Cell;
 use std::time::Duration;

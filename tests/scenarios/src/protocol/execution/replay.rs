@@ -1,4 +1,5 @@
-//! Nodes restart with a program that executes the stored requests differently (protocol.md §7.13).
+//! Nodes restart with a program that executes the stored requests differently
+//! (docs/internals/protocol/divergence.md#replicas-that-differ).
 
 use std::cell::Cell;
 use std::rc::Rc;
@@ -56,8 +57,8 @@ fn one_node_with_a_changed_program_stops_and_another_build_with_the_same_behavio
     assert_eq!(c.all().map(|id| c.s.counters(id).states_diverged).sum::<u64>(), 0);
 }
 
-/// §7.9 Without the rule: all nodes restart with a build that panics on an acknowledged write, and
-/// the write is skipped.
+/// docs/internals/protocol/divergence.md#panics Without the rule: all nodes restart with a build
+/// that panics on an acknowledged write, and the write is skipped.
 #[test]
 fn an_acknowledged_write_on_which_a_changed_program_panics_is_not_skipped() {
     let mut c = Cluster::new(3, |_| {});
@@ -149,7 +150,8 @@ fn an_accepted_change_is_not_asked_again_and_hides_no_later_one() {
     }
 }
 
-/// §7.13 Without the rule: the nodes replay from different snapshots, and no two states are equal.
+/// docs/internals/protocol/divergence.md#replicas-that-differ Without the rule: the nodes replay
+/// from different snapshots, and no two states are equal.
 #[test]
 fn replicas_that_accept_from_different_snapshots_end_with_the_state_of_the_leader() {
     let mut c = Cluster::new(3, |_| {});
@@ -208,7 +210,8 @@ fn the_same_build_fetches_a_fresh_state_if_a_member_has_one_and_stops_otherwise(
     }
 }
 
-/// §7.13 Without the rule: a build of version 2 misbehaves unnoticed while version 1 is active.
+/// docs/internals/protocol/divergence.md#replicas-that-differ Without the rule: a build of version
+/// 2 misbehaves unnoticed while version 1 is active.
 #[test]
 fn a_later_version_that_breaks_the_old_behaviour_is_blamed_within_a_second() {
     let mut c = Cluster::new(3, |_| {});
@@ -258,7 +261,8 @@ fn no_node_can_stop_until_an_operator_decides_between_two_programs() {
     }
 }
 
-/// §7.13 Without the rule: the only replica of one build is overwritten with the other build's state.
+/// docs/internals/protocol/divergence.md#replicas-that-differ Without the rule: the only replica of
+/// one build is overwritten with the other build's state.
 #[test]
 fn the_last_state_of_a_program_outlasts_a_backlog_and_a_restart() {
     let (mut c, kept) = with_changed_node(3, |config| {

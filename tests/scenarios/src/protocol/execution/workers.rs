@@ -1,4 +1,5 @@
-//! Random logs give the same results with workers as on one thread (protocol.md §5.12).
+//! Random logs give the same results with workers as on one thread
+//! (docs/internals/protocol/services.md#parallel-execution).
 
 use lab::workers::logs::{Compared, Flaw, compare_eager, compare_partitioned};
 use prerequisites::{is_full_sweep, sample};

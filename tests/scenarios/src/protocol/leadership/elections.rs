@@ -1,5 +1,5 @@
 //! How nodes notice that a leader is gone, elect the next one, and answer in place of dead repliers
-//! (protocol.md §7.3).
+//! (docs/internals/protocol/elections.md#leader-dies).
 
 use std::time::Duration;
 
@@ -40,7 +40,8 @@ fn a_dead_leader_is_replaced_by_one_election_within_2_ms() {
     }
 }
 
-/// §7.3 [both are told that they could win, stand in the same term, and split the votes]
+/// docs/internals/protocol/elections.md#leader-dies [both are told that they could win, stand in
+/// the same term, and split the votes]
 ///
 /// The leader dies, and both other nodes ask each other for a pre-vote. One of them must give way,
 /// so that the first election succeeds.
@@ -62,7 +63,8 @@ fn of_two_possible_candidates_one_gives_way() {
     }
 }
 
-/// §7.3: a node asked by another node with a shorter log must campaign at once.
+/// docs/internals/protocol/elections.md#leader-dies: a node asked by another node with a shorter
+/// log must campaign at once.
 ///
 /// 1. One follower misses an entry.
 /// 2. The leader dies, and that follower asks first.
@@ -157,8 +159,8 @@ fn the_leader_answers_for_a_dead_replier() {
     }
 }
 
-/// §7.3: the entries whose replies the dead leader owed leave a short log as soon as they are
-/// applied.
+/// docs/internals/protocol/elections.md#leader-dies: the entries whose replies the dead leader owed
+/// leave a short log as soon as they are applied.
 #[test]
 fn a_leader_with_a_short_log_answers_for_its_predecessor() {
     let setup = Scenario::cluster(5).with(|config| config.node.limits.retention.entries_max = 2);

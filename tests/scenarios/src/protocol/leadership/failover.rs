@@ -1,4 +1,7 @@
-//! Leaders that die, pause, receive nothing, or return (protocol.md §7.1, §7.3, §7.5, §7.7).
+//! Leaders that die, pause, receive nothing, or return
+//! (docs/internals/protocol/loss.md#missing-body, docs/internals/protocol/elections.md#leader-dies,
+//! docs/internals/protocol/restart.md,
+//! docs/internals/protocol/elections.md#partition-pause-asymmetric-loss).
 
 use std::time::Duration;
 
@@ -15,8 +18,9 @@ use crate::common::{MS, SECOND};
 /// ordered.
 const SOON: Duration = Duration::from_millis(500);
 
-/// §7.1 [a leader deaf to client multicast]: it learns of the requests from ForwardIds messages of
-/// the followers. It must transfer leadership to a node that receives the requests itself.
+/// docs/internals/protocol/loss.md#missing-body [a leader deaf to client multicast]: it learns of
+/// the requests from ForwardIds messages of the followers. It must transfer leadership to a node
+/// that receives the requests itself.
 #[test]
 fn a_leader_deaf_to_client_multicast_transfers_leadership() {
     let mut s = Scenario::cluster(3).with(|config| config.client.unicast_after = 1_000_000).registers();
@@ -41,8 +45,8 @@ fn a_leader_deaf_to_client_multicast_transfers_leadership() {
     );
 }
 
-/// §7.3: the leader dies before it receives a request. The new leader must order the request,
-/// without a retransmission by the client.
+/// docs/internals/protocol/elections.md#leader-dies: the leader dies before it receives a request.
+/// The new leader must order the request, without a retransmission by the client.
 #[test]
 fn a_new_leader_orders_requests_that_the_old_one_never_received() {
     let mut s = Scenario::cluster(3).clients_send_once().registers();
@@ -55,7 +59,8 @@ fn a_new_leader_orders_requests_that_the_old_one_never_received() {
     s.converge();
 }
 
-/// §7.3: requests must survive a change of the leader and take effect once.
+/// docs/internals/protocol/elections.md#leader-dies: requests must survive a change of the leader
+/// and take effect once.
 ///
 /// 1. All nodes receive 50 requests. The leader orders them, but its Appends are lost, so it cannot
 ///    commit them.
@@ -87,7 +92,7 @@ fn requests_survive_a_change_of_leader_and_take_effect_once() {
     }
 }
 
-/// §7.5 [it votes twice in one term]
+/// docs/internals/protocol/restart.md [it votes twice in one term]
 ///
 /// 1. An in-memory node votes for the leader of a term, and dies.
 /// 2. Another process starts under the same node id, without any state.
@@ -115,7 +120,8 @@ fn a_restarted_in_memory_node_does_not_vote_again() {
     assert_ne!(s.node(second).unwrap().consensus().role(), Role::Leader, "the second vote in one term must not count");
 }
 
-/// §7.5 [late votes elect the second process in the term of the first]
+/// docs/internals/protocol/restart.md [late votes elect the second process in the term of the
+/// first]
 #[test]
 fn a_restarted_in_memory_node_inherits_no_votes() {
     let mut s = Scenario::cluster(3).registers();
@@ -133,8 +139,9 @@ fn a_restarted_in_memory_node_inherits_no_votes() {
     assert_eq!(s.term(1), 0, "the second process must not become a candidate");
 }
 
-/// §7.5 [it acknowledges, forgets, and elects one that has missed it]: the group has had only one
-/// leader. So its followers never had a reason to send each other messages.
+/// docs/internals/protocol/restart.md [it acknowledges, forgets, and elects one that has missed
+/// it]: the group has had only one leader. So its followers never had a reason to send each other
+/// messages.
 #[test]
 fn a_follower_that_forgot_its_acknowledgements_elects_no_leader() {
     for seed in 1..=5 {
@@ -163,7 +170,8 @@ fn a_follower_that_forgot_its_acknowledgements_elects_no_leader() {
     }
 }
 
-/// §7.7: a deposed leader must not answer a read from its old state.
+/// docs/internals/protocol/elections.md#partition-pause-asymmetric-loss: a deposed leader must not
+/// answer a read from its old state.
 ///
 /// 1. The leader pauses. Another leader is elected and commits a write.
 /// 2. A read arrives in the socket of the paused leader.
@@ -192,8 +200,8 @@ fn a_deposed_leader_serves_no_stale_read_after_a_pause() {
     s.converge();
 }
 
-/// §7.7 [heartbeats that reach some followers but bring back no acknowledgement keep them from
-/// electing a leader that has a quorum]
+/// docs/internals/protocol/elections.md#partition-pause-asymmetric-loss [heartbeats that reach some
+/// followers but bring back no acknowledgement keep them from electing a leader that has a quorum]
 #[test]
 fn a_leader_that_receives_no_acknowledgements_is_replaced() {
     let mut s = Scenario::cluster(5).registers();
@@ -206,8 +214,8 @@ fn a_leader_that_receives_no_acknowledgements_is_replaced() {
     assert_eq!(s.add(1, 1), 2);
 }
 
-/// §7.7: the leader reaches only one node, which belongs to a connected majority. That majority
-/// must elect another leader.
+/// docs/internals/protocol/elections.md#partition-pause-asymmetric-loss: the leader reaches only
+/// one node, which belongs to a connected majority. That majority must elect another leader.
 #[test]
 fn a_connected_majority_replaces_a_leader_that_reaches_one_of_its_nodes() {
     for seed in 1..=5 {
@@ -225,8 +233,8 @@ fn a_connected_majority_replaces_a_leader_that_reaches_one_of_its_nodes() {
     }
 }
 
-/// §7.7: two of three nodes do not hear each other. The leader must stay, or change once, and all
-/// operations must succeed.
+/// docs/internals/protocol/elections.md#partition-pause-asymmetric-loss: two of three nodes do not
+/// hear each other. The leader must stay, or change once, and all operations must succeed.
 #[test]
 fn a_cut_link_causes_one_election_at_most() {
     for seed in sample(1..=5, 1) {

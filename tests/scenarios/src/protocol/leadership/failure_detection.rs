@@ -1,5 +1,8 @@
-//! A leader that falls silent is replaced soon, and overload never looks like that (protocol.md
-//! §7.1, §7.3, §7.7, §7.15). All scenarios have the default tick of 5 ms.
+//! A leader that falls silent is replaced soon, and overload never looks like that
+//! (docs/internals/protocol/loss.md#missing-body, docs/internals/protocol/elections.md#leader-dies,
+//! docs/internals/protocol/elections.md#partition-pause-asymmetric-loss,
+//! docs/internals/protocol/networks.md#networks-without-multicast). All scenarios have the default
+//! tick of 5 ms.
 
 use std::time::Duration;
 
@@ -49,7 +52,8 @@ fn assert_one_election(s: &Scenario, leader: u16) {
     assert_eq!((s.leader(), won), (Some(leader), 1), "the first leader stays");
 }
 
-/// §7.3: the leader's machine fails, at any phase of the ticks. No client retransmits.
+/// docs/internals/protocol/elections.md#leader-dies: the leader's machine fails, at any phase of
+/// the ticks. No client retransmits.
 #[test]
 fn under_load_a_silent_leader_is_replaced_within_37_ms() {
     for phase in 0..5 {
@@ -61,7 +65,8 @@ fn under_load_a_silent_leader_is_replaced_within_37_ms() {
     }
 }
 
-/// §7.3: three times such a stall is below the short limit, although some contain three ticks.
+/// docs/internals/protocol/elections.md#leader-dies: three times such a stall is below the short
+/// limit, although some contain three ticks.
 #[test]
 fn stalls_of_11_ms_do_not_delay_the_failover() {
     let (mut s, [old, ..]) = cluster(|_| {});
@@ -74,7 +79,8 @@ fn stalls_of_11_ms_do_not_delay_the_failover() {
     s.client(1).end_within(38 * MS, 1);
 }
 
-/// §7.3: followers wait three times as long as a stall that they remember, and forget it in 20 s.
+/// docs/internals/protocol/elections.md#leader-dies: followers wait three times as long as a stall
+/// that they remember, and forget it in 20 s.
 #[test]
 fn a_stall_of_15_ms_delays_the_failover_only_while_it_is_remembered() {
     for (since, expected) in [(0, 43..48), (20_000, 34..38)] {
@@ -92,7 +98,8 @@ fn a_stall_of_15_ms_delays_the_failover_only_while_it_is_remembered() {
     }
 }
 
-/// §7.3 [each long read on the network thread moves the leader]
+/// docs/internals/protocol/elections.md#leader-dies [each long read on the network thread moves the
+/// leader]
 #[test]
 fn long_operations_move_the_leader_only_once() {
     let (mut s, [first, ..]) = cluster(|_| {});
@@ -106,7 +113,8 @@ fn long_operations_move_the_leader_only_once() {
     assert_eq!(s.term(first), term + 1);
 }
 
-/// §7.3: the first pause of a leader is tolerated if it is shorter than the short limit.
+/// docs/internals/protocol/elections.md#leader-dies: the first pause of a leader is tolerated if it
+/// is shorter than the short limit.
 #[test]
 fn a_first_pause_of_33_ms_causes_no_suspicion() {
     for phase in 0..5 {
@@ -118,7 +126,8 @@ fn a_first_pause_of_33_ms_causes_no_suspicion() {
     }
 }
 
-/// §7.3 [a client that sends only to followers moves the leader]
+/// docs/internals/protocol/elections.md#leader-dies [a client that sends only to followers moves
+/// the leader]
 #[test]
 fn requests_that_reach_only_followers_cause_no_suspicion() {
     let (mut s, [leader, ..]) = cluster(|_| {});
@@ -127,7 +136,8 @@ fn requests_that_reach_only_followers_cause_no_suspicion() {
     assert_eq!(suspicions(&s), 0);
 }
 
-/// §7.3: the leader has a small share of a core, and its debts to the scheduler grow with the load.
+/// docs/internals/protocol/elections.md#leader-dies: the leader has a small share of a core, and
+/// its debts to the scheduler grow with the load.
 #[test]
 fn a_leader_that_stalls_under_load_gets_more_time() {
     let (mut s, [leader, ..]) = cluster(|_| {});
@@ -138,7 +148,8 @@ fn a_leader_that_stalls_under_load_gets_more_time() {
     assert_eq!(suspicions(&s), 0);
 }
 
-/// §7.3 [busy processes appear, and the first long stall of the leader causes an election]
+/// docs/internals/protocol/elections.md#leader-dies [busy processes appear, and the first long
+/// stall of the leader causes an election]
 #[test]
 fn followers_that_stall_themselves_do_not_shorten_their_wait() {
     let (mut s, [leader, a, b]) = cluster(|_| {});
@@ -161,8 +172,9 @@ fn burst(s: &mut Scenario, millis: usize) {
     }
 }
 
-/// §7.3: a queue appears in front of all followers at once. If it is long, they suspect together.
-/// Their pre-votes then wait in the same queues, behind the packets of the leader.
+/// docs/internals/protocol/elections.md#leader-dies: a queue appears in front of all followers at
+/// once. If it is long, they suspect together. Their pre-votes then wait in the same queues, behind
+/// the packets of the leader.
 #[test]
 fn a_sudden_queue_causes_no_election() {
     for (millis, is_suspected) in [(30, false), (60, true)] {
@@ -186,8 +198,9 @@ fn exchange_forward_ids(s: &mut Scenario, leader: u16) {
     s.lose("bodies").to(leader);
 }
 
-/// §7.3: one follower is cut off from the leader, and asks for pre-votes. The other one receives no
-/// heartbeats, but other packets. It must neither suspect the leader nor vote.
+/// docs/internals/protocol/elections.md#leader-dies: one follower is cut off from the leader, and
+/// asks for pre-votes. The other one receives no heartbeats, but other packets. It must neither
+/// suspect the leader nor vote.
 #[test]
 fn any_packet_of_the_leader_shows_that_it_lives() {
     // The leader repeats its Fetches so often that they leave no silence between them.
@@ -203,7 +216,8 @@ fn any_packet_of_the_leader_shows_that_it_lives() {
     assert_one_election(&s, leader);
 }
 
-/// §7.3 [a node that has stopped leading answers Fetches, and is never replaced]
+/// docs/internals/protocol/elections.md#leader-dies [a node that has stopped leading answers
+/// Fetches, and is never replaced]
 #[test]
 fn other_packets_keep_a_leader_in_office_for_400_ms_at_most() {
     let (mut s, [old, ..]) = cluster(|config| config.node.timing.deaf_window = 10_000 * MS);
@@ -214,7 +228,8 @@ fn other_packets_keep_a_leader_in_office_for_400_ms_at_most() {
     assert!(s.leader().is_some_and(|leader| leader != old));
 }
 
-/// §7.7: the leader's link drops all acknowledgements for a while, but ForwardIds messages arrive.
+/// docs/internals/protocol/elections.md#partition-pause-asymmetric-loss: the leader's link drops
+/// all acknowledgements for a while, but ForwardIds messages arrive.
 #[test]
 fn any_packet_of_a_follower_shows_that_it_lives() {
     let (mut s, [leader, ..]) = cluster(|_| {});
@@ -228,8 +243,8 @@ fn any_packet_of_a_follower_shows_that_it_lives() {
     assert_one_election(&s, leader);
 }
 
-/// §7.3: a leader has a heartbeat and other datagrams to send at once. The heartbeat leaves
-/// first, so a queue that overflows does not drop it.
+/// docs/internals/protocol/elections.md#leader-dies: a leader has a heartbeat and other datagrams
+/// to send at once. The heartbeat leaves first, so a queue that overflows does not drop it.
 #[test]
 fn a_heartbeat_leaves_before_the_rest_of_its_batch() {
     let (mut s, [leader, a, _]) = cluster(|_| {});
@@ -269,7 +284,8 @@ fn flood_the_leader(time: Duration) -> (Experiment, u16) {
     (experiment, leader)
 }
 
-/// §7.1 [the leader fetches the requests that it had no time to read]
+/// docs/internals/protocol/loss.md#missing-body [the leader fetches the requests that it had no
+/// time to read]
 #[test]
 fn followers_add_no_forward_ids_to_the_load_of_a_flooded_leader() {
     let (experiment, leader) = flood_the_leader(600 * MS);
@@ -281,17 +297,20 @@ fn followers_add_no_forward_ids_to_the_load_of_a_flooded_leader() {
     assert_eq!(experiment.elections(), 0);
 }
 
-/// §5.11: keep-alives wait in the leader's socket, or are dropped there. Followers pass their
-/// copies on, to the other socket.
+/// docs/internals/protocol/services.md#session-updates: keep-alives wait in the leader's socket, or
+/// are dropped there. Followers pass their copies on, to the other socket.
 #[test]
 fn an_idle_session_survives_a_flood_of_the_leader() {
     let (experiment, _) = flood_the_leader(600 * MS);
     assert_eq!((experiment.expired_sessions(), experiment.elections()), (0, 0));
 }
 
-/// §7.3, §7.15: long requests of clients without congestion control fill all links at once.
+/// docs/internals/protocol/elections.md#leader-dies,
+/// docs/internals/protocol/networks.md#networks-without-multicast: long requests of clients without
+/// congestion control fill all links at once.
 ///
-/// §7.15 Without the rule: a full link drops heartbeats, and copies of all Appends fill it further.
+/// docs/internals/protocol/networks.md#networks-without-multicast Without the rule: a full link
+/// drops heartbeats, and copies of all Appends fill it further.
 #[test]
 fn full_links_cause_no_election_and_few_copies() {
     let mut setup = Setup { len: 32_000, ..Setup::new(1, 16, Duration::ZERO) };

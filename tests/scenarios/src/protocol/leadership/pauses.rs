@@ -1,5 +1,6 @@
-//! Nodes that do not run for a while: they are stopped, or their machine is overloaded (protocol.md
-//! §7.1, §7.3, §7.7).
+//! Nodes that do not run for a while: they are stopped, or their machine is overloaded
+//! (docs/internals/protocol/loss.md#missing-body, docs/internals/protocol/elections.md#leader-dies,
+//! docs/internals/protocol/elections.md#partition-pause-asymmetric-loss).
 
 use std::time::Duration;
 
@@ -12,7 +13,8 @@ use simulator::registers::Request::Add;
 
 use crate::common::{MS, SECOND, begin_pair, read_pairs_at_once};
 
-/// §7.1 [requests that were ordered long ago are ordered again]
+/// docs/internals/protocol/loss.md#missing-body [requests that were ordered long ago are ordered
+/// again]
 ///
 /// 1. The group executes 10 000 requests. Their copies for one follower are late, so it fetches the
 ///    bodies.
@@ -44,10 +46,12 @@ fn a_resumed_follower_sends_no_forward_ids_for_old_requests() {
     assert_eq!(s.counters(leader).leadership_transferred_multicast_lost, 0);
 }
 
-/// §7.7: the followers do not run for longer than an election timeout, but for less time than they
-/// would tolerate from a leader. The leader must stay in office.
+/// docs/internals/protocol/elections.md#partition-pause-asymmetric-loss: the followers do not run
+/// for longer than an election timeout, but for less time than they would tolerate from a leader.
+/// The leader must stay in office.
 ///
-/// §7.7 Without the rule: every brief pause of all followers causes an election.
+/// docs/internals/protocol/elections.md#partition-pause-asymmetric-loss Without the rule: every
+/// brief pause of all followers causes an election.
 #[test]
 fn a_leader_stays_in_office_while_its_followers_do_not_run() {
     let mut s = Scenario::cluster(3).registers();
@@ -93,8 +97,8 @@ fn terms_on_an_overloaded_machine(seed: u64, wait: Duration) -> u64 {
     (1..=3).map(|id| s.term(id)).max().expect("there are nodes") - first
 }
 
-/// §7.3: idle nodes on an overloaded machine must learn how long others can be silent, and stop
-/// electing leaders in place of living ones.
+/// docs/internals/protocol/elections.md#leader-dies: idle nodes on an overloaded machine must learn
+/// how long others can be silent, and stop electing leaders in place of living ones.
 #[test]
 fn an_overloaded_machine_causes_few_elections() {
     for seed in sample(1..=3, 1) {
@@ -104,8 +108,8 @@ fn an_overloaded_machine_causes_few_elections() {
     }
 }
 
-/// §8: a leader that does not run for a while must not blame the aggregator for that. The AggCommit
-/// is in its socket.
+/// docs/internals/protocol/aggregator.md: a leader that does not run for a while must not blame the
+/// aggregator for that. The AggCommit is in its socket.
 #[test]
 fn a_leader_that_did_not_run_keeps_its_aggregator() {
     let setup = Scenario::cluster(5).with(|config| {

@@ -1,4 +1,4 @@
-//! Members whose addresses change (protocol.md §7.14).
+//! Members whose addresses change (docs/internals/protocol/networks.md#members-that-move).
 
 use std::cell::RefCell;
 use std::net::Ipv4Addr;
@@ -13,8 +13,8 @@ use simulator::{Flight, World};
 
 use crate::common::MS;
 
-/// §7.14: each node gets another address in turn, while clients send requests. No request fails,
-/// and the log states the new addresses.
+/// docs/internals/protocol/networks.md#members-that-move: each node gets another address in turn,
+/// while clients send requests. No request fails, and the log states the new addresses.
 #[test]
 fn all_nodes_move_one_after_the_other_and_no_request_fails() {
     for is_durable in [false, true] {
@@ -37,8 +37,8 @@ fn all_nodes_move_one_after_the_other_and_no_request_fails() {
     }
 }
 
-/// §7.14: all nodes have other addresses after a restart. Each node knows those of the others from
-/// its configuration alone.
+/// docs/internals/protocol/networks.md#members-that-move: all nodes have other addresses after a
+/// restart. Each node knows those of the others from its configuration alone.
 #[test]
 fn a_restarted_group_finds_itself_at_new_addresses() {
     let mut s = Scenario::cluster(3).durable().registers();
@@ -62,8 +62,8 @@ fn a_restarted_group_finds_itself_at_new_addresses() {
     assert_eq!(s.add(1, 1), 2);
 }
 
-/// §7.14 [a stranger repeats a member's datagram from its own address, and the group sends
-/// everything for that member to the stranger]
+/// docs/internals/protocol/networks.md#members-that-move [a stranger repeats a member's datagram
+/// from its own address, and the group sends everything for that member to the stranger]
 #[test]
 fn a_repeated_datagram_does_not_move_a_member() {
     let mut s = Scenario::cluster(3).registers();
@@ -89,7 +89,8 @@ fn a_repeated_datagram_does_not_move_a_member() {
     assert_eq!(s.network_mut().mailbox(thief).len(), 0, "and nothing else");
 }
 
-/// §7.14 [a NAT gives each reply of a member another port]
+/// docs/internals/protocol/networks.md#members-that-move [a NAT gives each reply of a member
+/// another port]
 #[test]
 fn a_member_that_always_answers_from_elsewhere_is_asked_only_twice() {
     let mut s = Scenario::cluster(3).registers();
@@ -117,8 +118,9 @@ fn a_member_that_always_answers_from_elsewhere_is_asked_only_twice() {
     assert_eq!(questions, 1, "only the first wrong number causes another question");
 }
 
-/// §7.14: all nodes move at once while they run, in a network without multicast. Only the name
-/// server knows where they are, and the gateway does not ask it.
+/// docs/internals/protocol/networks.md#members-that-move: all nodes move at once while they run, in
+/// a network without multicast. Only the name server knows where they are, and the gateway does not
+/// ask it.
 #[test]
 fn nodes_clients_and_the_gateway_follow_when_all_nodes_move_at_once() {
     let mut s = Scenario::cluster(3)
@@ -134,7 +136,8 @@ fn nodes_clients_and_the_gateway_follow_when_all_nodes_move_at_once() {
     s.until("the gateway knows them", |world| world.gateway().is_some_and(|gateway| gateway.epoch() > 1));
 }
 
-/// §7.14, §7.5: a new container has the name of a member, but not its state.
+/// docs/internals/protocol/networks.md#members-that-move, docs/internals/protocol/restart.md: a new
+/// container has the name of a member, but not its state.
 #[test]
 fn a_process_without_state_is_refused_at_a_new_address() {
     let mut s = Scenario::cluster(3).registers();

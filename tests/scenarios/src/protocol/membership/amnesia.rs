@@ -1,5 +1,5 @@
 //! Processes that have forgotten their promises: where their copies of entries could count without
-//! a check, and how they learn that they are refused (protocol.md §7.5).
+//! a check, and how they learn that they are refused (docs/internals/protocol/restart.md).
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -14,7 +14,8 @@ use simulator::{Flight, Party};
 use super::address_changes::states_addresses;
 use crate::common::{MS, begin_pair, call_pair, read_pairs_at_once};
 
-/// §5.6 [a process without the state of its predecessor receives late Appends of a deposed leader]
+/// docs/internals/protocol/normal-case.md#commit [a process without the state of its predecessor
+/// receives late Appends of a deposed leader]
 ///
 /// 1. The leader is cut off, and appends an entry that no follower receives.
 /// 2. The followers elect another leader, and commit another entry at that index.
@@ -63,7 +64,8 @@ fn a_forgetful_process_commits_nothing_with_a_deposed_leader() {
     }
 }
 
-/// §8 [a stale store has the boot id that the aggregator expects]
+/// docs/internals/protocol/aggregator.md [a stale store has the boot id that the aggregator
+/// expects]
 #[test]
 fn a_stale_store_does_not_count_through_the_aggregator() {
     let setup = Scenario::cluster(3).with(|config| {
@@ -113,7 +115,8 @@ fn forget_moves(is_durable: bool) -> (Scenario, u16) {
     (s, forgets)
 }
 
-/// §7.5 [the members have moved, so their refusals come from strangers]
+/// docs/internals/protocol/restart.md [the members have moved, so their refusals come from
+/// strangers]
 #[test]
 fn a_forgetful_process_learns_from_moved_members_that_it_is_refused() {
     for is_durable in [true, false] {
@@ -127,7 +130,8 @@ fn a_forgetful_process_learns_from_moved_members_that_it_is_refused() {
     }
 }
 
-/// §4 [a question is refused, and the refusal is answered with the same question]
+/// docs/internals/protocol/messages.md [a question is refused, and the refusal is answered with the
+/// same question]
 #[test]
 fn refusals_of_strangers_cause_no_endless_exchange() {
     for is_durable in [true, false] {

@@ -1,4 +1,5 @@
-//! The start of a node over the network (protocol.md §7.5), and the backups of several timelines.
+//! The start of a node over the network (docs/internals/protocol/restart.md), and the backups of
+//! several timelines.
 
 use hovercraft_admin::operator::{ConfiguredNode, InitError};
 use hovercraft_core::NodeId;
@@ -51,7 +52,8 @@ fn init(s: &mut Scenario, without: &'static [NodeId]) -> Result<MembersReport, I
     }
 }
 
-/// §7.5 [a cluster has grown, the first members lose their disks, and the others pause]
+/// docs/internals/protocol/restart.md [a cluster has grown, the first members lose their disks, and
+/// the others pause]
 #[test]
 fn nodes_without_data_begin_no_cluster_while_the_others_pause() {
     for (first, all, wiped) in [(3, 3, &[2, 3][..]), (3, 5, &[2, 3]), (1, 3, &[1])] {
@@ -75,7 +77,7 @@ fn nodes_without_data_begin_no_cluster_while_the_others_pause() {
     }
 }
 
-/// §7.5 [only node 1 knows the entry]
+/// docs/internals/protocol/restart.md [only node 1 knows the entry]
 #[test]
 fn init_fails_while_a_node_is_silent() {
     let mut s = Scenario::cluster(3).with(|config| config.operators = 1).registers();
@@ -87,7 +89,8 @@ fn init_fails_while_a_node_is_silent() {
     assert_eq!(s.running(), [1]);
 }
 
-/// §7.5 [the configuration lists nodes 1 to 3, and the group has moved to nodes 4 to 6]
+/// docs/internals/protocol/restart.md [the configuration lists nodes 1 to 3, and the group has
+/// moved to nodes 4 to 6]
 #[test]
 fn init_fails_while_a_waiting_node_hears_a_member_that_is_not_configured() {
     let mut s = Scenario::cluster(1).with(|config| (config.spares, config.operators) = (1, 1)).registers();
@@ -98,7 +101,8 @@ fn init_fails_while_a_waiting_node_hears_a_member_that_is_not_configured() {
     assert!(matches!(init(&mut s, &[]), Err(InitError::HearsData(NodeId(1)))));
 }
 
-/// §7.5: a node without which the cluster has begun takes its place when it starts.
+/// docs/internals/protocol/restart.md: a node without which the cluster has begun takes its place
+/// when it starts.
 #[test]
 fn init_begins_without_a_minority() {
     let mut s = waiting();
@@ -112,7 +116,8 @@ fn init_begins_without_a_minority() {
     s.converge();
 }
 
-/// §7.5: the command reaches only the first node, and its operator goes away.
+/// docs/internals/protocol/restart.md: the command reaches only the first node, and its operator
+/// goes away.
 #[test]
 fn the_other_nodes_learn_an_interrupted_init_from_the_first() {
     let mut s = waiting();
@@ -131,7 +136,8 @@ fn the_other_nodes_learn_an_interrupted_init_from_the_first() {
     s.until("all nodes run", |world| has_voters(world, 3));
 }
 
-/// §7.5: a permanent learner that loses its disk does not return as a voter.
+/// docs/internals/protocol/restart.md: a permanent learner that loses its disk does not return as a
+/// voter.
 #[test]
 fn a_learner_without_data_stays_a_learner() {
     let mut s = Scenario::cluster(3).with(|config| config.spares = 1).registers();
@@ -143,7 +149,7 @@ fn a_learner_without_data_stays_a_learner() {
     assert_eq!((id.incarnation().0, member.role), (2, MemberRole::Learner { promote: false }));
 }
 
-/// §7.5 [the node takes the identity that its lost disk had]
+/// docs/internals/protocol/restart.md [the node takes the identity that its lost disk had]
 #[test]
 fn a_node_with_a_new_disk_does_not_believe_a_deposed_leader() {
     let mut s = Scenario::cluster(5).durable().registers();
@@ -166,7 +172,8 @@ fn a_node_with_a_new_disk_does_not_believe_a_deposed_leader() {
     assert_eq!(s.get(1), 1);
 }
 
-/// §3.7 [a restore takes a backup from before an earlier restore, because its index is higher]
+/// docs/internals/protocol/clusters.md#timelines [a restore takes a backup from before an earlier
+/// restore, because its index is higher]
 #[test]
 fn a_restore_does_not_choose_between_the_backups_of_two_timelines() {
     let backup = |s: &mut Scenario| {

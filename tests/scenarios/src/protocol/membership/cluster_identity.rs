@@ -1,5 +1,5 @@
-//! Clusters that share addresses, and nodes with different configurations (protocol.md §3.4,
-//! §7.12).
+//! Clusters that share addresses, and nodes with different configurations
+//! (docs/internals/protocol/clusters.md#cluster-id, docs/internals/protocol/upgrades.md#settings).
 
 use std::time::Duration;
 
@@ -15,8 +15,9 @@ use simulator::world::peer_address;
 
 const OTHER: ClusterId = ClusterId(9 << 32 | 9);
 
-/// §3.4: a node was restored from a backup at its old address. It has another cluster, so its
-/// refusals have no effect. Within one cluster a refusal still stops a node.
+/// docs/internals/protocol/clusters.md#cluster-id: a node was restored from a backup at its old
+/// address. It has another cluster, so its refusals have no effect. Within one cluster a refusal
+/// still stops a node.
 #[test]
 fn a_refusal_of_another_cluster_stops_no_node() {
     let mut s = Scenario::cluster(3).registers();
@@ -36,7 +37,8 @@ fn a_refusal_of_another_cluster_stops_no_node() {
     assert!(s.host(leader).stopped().is_some());
 }
 
-/// §3.4: a client asks for the cluster first, and then names it in every request.
+/// docs/internals/protocol/clusters.md#cluster-id: a client asks for the cluster first, and then
+/// names it in every request.
 #[test]
 fn a_client_learns_the_cluster_before_it_sends_to_all_nodes() {
     let mut s = Scenario::cluster(3)
@@ -60,7 +62,8 @@ fn a_client_learns_the_cluster_before_it_sends_to_all_nodes() {
     assert!(named > 0);
 }
 
-/// §7.12: only the log determines how many sessions there are.
+/// docs/internals/protocol/upgrades.md#settings: only the log determines how many sessions there
+/// are.
 #[test]
 fn replicas_with_different_configurations_stay_equal() {
     let mut s = Scenario::cluster(3).clients(3).durable().registers();
@@ -76,7 +79,8 @@ fn replicas_with_different_configurations_stay_equal() {
     s.converge();
 }
 
-/// §7.9: the decision to skip an entry must come before any node executes it.
+/// docs/internals/protocol/divergence.md#panics: the decision to skip an entry must come before any
+/// node executes it.
 #[test]
 fn an_executed_entry_cannot_be_skipped() {
     let mut s = Scenario::cluster(3).registers();

@@ -1,4 +1,6 @@
-//! When `cluster recover` may act, and when it must not (protocol.md §3.7, §7.10).
+//! When `cluster recover` may act, and when it must not
+//! (docs/internals/protocol/clusters.md#timelines,
+//! docs/internals/protocol/membership.md#clients-and-a-group-that-changes).
 
 use hovercraft_admin::operator::OperatorError;
 use hovercraft_core::NodeId;
@@ -36,8 +38,8 @@ fn await_no_leader(s: &mut Scenario, id: u16) {
     s.until("the node knows no leader", |world| world.node(id).unwrap().consensus().leader().is_none());
 }
 
-/// §7.10 Without the rule: a copy of `recover` arrives during a later partition, and two clusters
-/// acknowledge writes.
+/// docs/internals/protocol/membership.md#clients-and-a-group-that-changes Without the rule: a copy
+/// of `recover` arrives during a later partition, and two clusters acknowledge writes.
 #[test]
 fn a_late_copy_of_recover_does_nothing_in_a_later_partition() {
     let mut s = Scenario::cluster(3).durable().registers();
@@ -64,7 +66,8 @@ fn a_late_copy_of_recover_does_nothing_in_a_later_partition() {
     assert_eq!(s.node(survivor).unwrap().cluster(), s.node(first).unwrap().cluster());
 }
 
-/// §7.5 Without the rule: only the survivor is cut off, and the majority continues beside it.
+/// docs/internals/protocol/restart.md Without the rule: only the survivor is cut off, and the
+/// majority continues beside it.
 #[test]
 fn recover_is_refused_while_another_node_reports_a_leader() {
     let mut s = cluster();

@@ -1,4 +1,5 @@
-//! Membership changes that a fault interrupts, or that a node misses (protocol.md §7.6).
+//! Membership changes that a fault interrupts, or that a node misses
+//! (docs/internals/protocol/membership.md#membership).
 
 use std::time::Duration;
 
@@ -12,9 +13,9 @@ use crate::protocol::operator::{
     admit, carries_joint, group, lead, outstanding, remove, removed, settle, start_if_down, voters,
 };
 
-/// §7.6: the leader crashes between any two of its outputs while a node joins or leaves. The next
-/// leader must complete the change or roll it back. The operator repeats the command until it is
-/// done.
+/// docs/internals/protocol/membership.md#membership: the leader crashes between any two of its
+/// outputs while a node joins or leaves. The next leader must complete the change or roll it back.
+/// The operator repeats the command until it is done.
 #[test]
 fn a_membership_change_survives_a_crash_of_the_leader_at_any_step() {
     for joins in [true, false] {
@@ -70,8 +71,8 @@ fn a_new_leader_completes_or_discards_a_membership_change() {
     }
 }
 
-/// §7.6: a voter that is being removed is elected while both majorities still decide. It completes
-/// the change by transferring leadership.
+/// docs/internals/protocol/membership.md#membership: a voter that is being removed is elected while
+/// both majorities still decide. It completes the change by transferring leadership.
 #[test]
 fn a_leaving_node_that_is_elected_transfers_leadership() {
     let mut s = group(5, 0).durable().registers();
@@ -93,8 +94,9 @@ fn a_leaving_node_that_is_elected_transfers_leadership() {
     assert_eq!(s.add(1, 1), 2);
 }
 
-/// §7.6: only one leader has a change in its log, and the next leader replaces that entry. From
-/// then on the previous membership must count again, also on that node.
+/// docs/internals/protocol/membership.md#membership: only one leader has a change in its log, and
+/// the next leader replaces that entry. From then on the previous membership must count again, also
+/// on that node.
 #[test]
 fn an_uncommitted_membership_change_is_rolled_back() {
     for is_durable in [false, true] {
@@ -121,8 +123,8 @@ fn an_uncommitted_membership_change_is_rolled_back() {
     }
 }
 
-/// §7.6: a restarted node uses the latest membership in its log, although it does not know whether
-/// that entry is committed.
+/// docs/internals/protocol/membership.md#membership: a restarted node uses the latest membership in
+/// its log, although it does not know whether that entry is committed.
 #[test]
 fn a_restarted_node_uses_the_latest_membership_in_its_log() {
     let mut s = group(1, 1).durable().registers();
@@ -146,8 +148,8 @@ fn a_restarted_node_uses_the_latest_membership_in_its_log() {
     assert_eq!(s.add(1, 1), 1);
 }
 
-/// §7.6: while a node is cut off, all other nodes are replaced. It knows none of the current
-/// members, but must find its group again.
+/// docs/internals/protocol/membership.md#membership: while a node is cut off, all other nodes are
+/// replaced. It knows none of the current members, but must find its group again.
 #[test]
 fn a_node_finds_its_group_although_all_others_were_replaced() {
     for is_durable in [false, true] {
@@ -184,8 +186,8 @@ fn a_node_finds_its_group_although_all_others_were_replaced() {
     }
 }
 
-/// §3.4: a new node moves before it knows more than the origin of its cluster, and all other members
-/// are replaced.
+/// docs/internals/protocol/clusters.md#cluster-id: a new node moves before it knows more than the
+/// origin of its cluster, and all other members are replaced.
 ///
 /// The log states the second address of the node, which may have a third one by then.
 #[test]
@@ -214,8 +216,9 @@ fn a_node_that_has_moved_before_it_knew_its_cluster_finds_its_group() {
     }
 }
 
-/// §7.6: while a node is cut off, another node is replaced by its next incarnation, which then
-/// leads. The first node knows the leader's address, but not its identity, and must accept it.
+/// docs/internals/protocol/membership.md#membership: while a node is cut off, another node is
+/// replaced by its next incarnation, which then leads. The first node knows the leader's address,
+/// but not its identity, and must accept it.
 #[test]
 fn a_node_accepts_the_next_incarnation_of_a_peer() {
     let mut s = group(5, 0).registers();
@@ -233,8 +236,8 @@ fn a_node_accepts_the_next_incarnation_of_a_peer() {
     assert_eq!(s.term(absent), term, "there was no election");
 }
 
-/// §7.6: a node is removed while it is cut off. The only member that could tell it is one that it
-/// does not know.
+/// docs/internals/protocol/membership.md#membership: a node is removed while it is cut off. The
+/// only member that could tell it is one that it does not know.
 #[test]
 fn a_removed_node_is_told_by_a_member_it_does_not_know() {
     let mut s = group(3, 0).registers();
@@ -252,8 +255,9 @@ fn a_removed_node_is_told_by_a_member_it_does_not_know() {
     assert_eq!(s.add(1, 1), 1);
 }
 
-/// §7.4, §7.6: while a new node goes through the log, it passes memberships whose nodes are all
-/// gone. It must get the bodies from the current members.
+/// docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins,
+/// docs/internals/protocol/membership.md#membership: while a new node goes through the log, it
+/// passes memberships whose nodes are all gone. It must get the bodies from the current members.
 #[test]
 fn a_new_node_gets_the_bodies_although_their_nodes_are_gone() {
     let mut s = group(2, 2).registers();
@@ -274,8 +278,8 @@ fn a_new_node_gets_the_bodies_although_their_nodes_are_gone() {
     assert_eq!(s.node(4).map(|node| node.applied()), Some(s.last(4)));
 }
 
-/// §7.7: a leader whose disk hangs must transfer leadership to a voter, and not to a learner that
-/// has executed as many entries.
+/// docs/internals/protocol/elections.md#partition-pause-asymmetric-loss: a leader whose disk hangs
+/// must transfer leadership to a voter, and not to a learner that has executed as many entries.
 #[test]
 fn a_leader_whose_disk_hangs_transfers_leadership_to_a_voter() {
     let mut s = group(3, 1).durable().registers();

@@ -1,5 +1,5 @@
 //! Membership changes: nodes that join, leave, are replaced, or return without their state
-//! (protocol.md §7.5, §7.6).
+//! (docs/internals/protocol/restart.md, docs/internals/protocol/membership.md#membership).
 
 use std::time::Duration;
 
@@ -17,8 +17,9 @@ use simulator::{Party, World};
 use crate::common::{MS, SECOND, US};
 use crate::protocol::operator::{Load, admit, group, lead, outstanding, remove, settle, settle_except, voters};
 
-/// §7.4, §7.6: a new node catches up from the log, from the first entry on, while the group works.
-/// Then it becomes a voter.
+/// docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins,
+/// docs/internals/protocol/membership.md#membership: a new node catches up from the log, from the
+/// first entry on, while the group works. Then it becomes a voter.
 #[test]
 fn a_learner_catches_up_from_the_log_and_becomes_a_voter() {
     let mut s = group(3, 1).registers();
@@ -45,8 +46,8 @@ fn a_learner_catches_up_from_the_log_and_becomes_a_voter() {
     assert_eq!(outstanding(&s), 1, "two of four nodes cannot commit");
 }
 
-/// §7.6: a learner that is not to be promoted gets the whole log, but its acknowledgements do not
-/// count, and it never leads.
+/// docs/internals/protocol/membership.md#membership: a learner that is not to be promoted gets the
+/// whole log, but its acknowledgements do not count, and it never leads.
 #[test]
 fn learners_neither_vote_nor_lead() {
     let mut s = group(2, 2).registers();
@@ -67,7 +68,8 @@ fn learners_neither_vote_nor_lead() {
     assert_eq!(s.leader(), None, "learners do not lead");
 }
 
-/// §7.6: a removed follower is told and stops. The other nodes are not affected.
+/// docs/internals/protocol/membership.md#membership: a removed follower is told and stops. The
+/// other nodes are not affected.
 #[test]
 fn a_removed_follower_is_told_and_stops() {
     let mut s = group(3, 0).registers();
@@ -83,8 +85,8 @@ fn a_removed_follower_is_told_and_stops() {
     s.converge();
 }
 
-/// §7.6: a node is removed while it is cut off. When it returns it asks for votes. It must be told
-/// of its removal, and cause no election.
+/// docs/internals/protocol/membership.md#membership: a node is removed while it is cut off. When it
+/// returns it asks for votes. It must be told of its removal, and cause no election.
 #[test]
 fn a_node_removed_while_cut_off_causes_no_election() {
     for is_durable in [false, true] {
@@ -109,7 +111,8 @@ fn a_node_removed_while_cut_off_causes_no_election() {
     }
 }
 
-/// §7.6 [a voter that was removed has the longest log, and refuses its vote to those who are left]
+/// docs/internals/protocol/membership.md#membership [a voter that was removed has the longest log,
+/// and refuses its vote to those who are left]
 ///
 /// 1. One of two nodes is removed. The leader crashes before the last step of the change is on its
 ///    disk.
@@ -144,8 +147,8 @@ fn a_leader_that_forgot_a_removal_can_complete_it() {
     assert!((1..10).contains(&forgotten), "{forgotten}");
 }
 
-/// §7.6: a leader that is to be removed transfers leadership first. The operator repeats the
-/// command until it is done.
+/// docs/internals/protocol/membership.md#membership: a leader that is to be removed transfers
+/// leadership first. The operator repeats the command until it is done.
 #[test]
 fn a_leader_transfers_leadership_before_it_is_removed() {
     let mut s = group(3, 0).registers();
@@ -161,7 +164,8 @@ fn a_leader_transfers_leadership_before_it_is_removed() {
     assert_eq!(s.counters(s.leader().unwrap()).elections_won, 1, "the only election is the requested one");
 }
 
-/// §7.6: one of three nodes is dead. It is removed, and another node takes its place.
+/// docs/internals/protocol/membership.md#membership: one of three nodes is dead. It is removed, and
+/// another node takes its place.
 #[test]
 fn a_dead_node_can_be_replaced() {
     let mut s = group(3, 1).registers();
@@ -176,8 +180,8 @@ fn a_dead_node_can_be_replaced() {
     s.converge();
 }
 
-/// §7.6: all three nodes are replaced, one after the other, under load. No operation may be lost or
-/// executed twice.
+/// docs/internals/protocol/membership.md#membership: all three nodes are replaced, one after the
+/// other, under load. No operation may be lost or executed twice.
 #[test]
 fn all_nodes_can_be_replaced_under_load() {
     for seed in sample(0..5, 1) {
@@ -203,8 +207,8 @@ fn all_nodes_can_be_replaced_under_load() {
     }
 }
 
-/// §7.5: a restarted in-memory node joins as its next incarnation, catches up and votes. The group
-/// does not wait for the promises of the earlier incarnation.
+/// docs/internals/protocol/restart.md: a restarted in-memory node joins as its next incarnation,
+/// catches up and votes. The group does not wait for the promises of the earlier incarnation.
 #[test]
 fn a_restarted_in_memory_node_joins_as_its_next_incarnation() {
     let mut s = group(3, 0).registers();
@@ -222,7 +226,8 @@ fn a_restarted_in_memory_node_joins_as_its_next_incarnation() {
     assert_eq!(s.add(1, 1), 4);
 }
 
-/// §7.6: at no moment of a replacement do the members count as ready, and no other node may stop.
+/// docs/internals/protocol/membership.md#membership: at no moment of a replacement do the members
+/// count as ready, and no other node may stop.
 #[test]
 fn a_group_is_not_ready_before_a_replaced_node_has_its_vote() {
     let mut s = group(3, 0).registers();
@@ -253,8 +258,8 @@ fn a_group_is_not_ready_before_a_replaced_node_has_its_vote() {
     assert_eq!(s.add(1, 1), 1);
 }
 
-/// §7.6: a new node that has executed everything is not ready while it cannot get its vote. A
-/// permanent learner needs none.
+/// docs/internals/protocol/membership.md#membership: a new node that has executed everything is not
+/// ready while it cannot get its vote. A permanent learner needs none.
 #[test]
 fn a_node_that_waits_for_its_vote_is_not_ready() {
     let mut s = group(3, 2).registers();
@@ -273,8 +278,8 @@ fn a_node_that_waits_for_its_vote_is_not_ready() {
     assert_eq!(voters(&s), [1, 2, 3, 5]);
 }
 
-/// §7.5: a leader restarts without its state, in memory or because its disk was replaced. It must
-/// be able to rejoin, and to lead again.
+/// docs/internals/protocol/restart.md: a leader restarts without its state, in memory or because
+/// its disk was replaced. It must be able to rejoin, and to lead again.
 #[test]
 fn a_leader_that_lost_its_state_can_rejoin_and_lead() {
     for is_durable in [false, true] {
@@ -297,8 +302,8 @@ fn a_leader_that_lost_its_state_can_rejoin_and_lead() {
     }
 }
 
-/// §7.5: two of three nodes have lost their state. The third one must decide nothing alone, and the
-/// two must decide nothing without it.
+/// docs/internals/protocol/restart.md: two of three nodes have lost their state. The third one must
+/// decide nothing alone, and the two must decide nothing without it.
 #[test]
 fn a_majority_that_lost_its_state_decides_nothing() {
     let mut s = group(3, 0).registers();
@@ -327,7 +332,8 @@ fn a_majority_that_lost_its_state_decides_nothing() {
     assert_eq!(outstanding(&s), 1);
 }
 
-/// §7.6: a group grows from one node to five and shrinks to one again, under load.
+/// docs/internals/protocol/membership.md#membership: a group grows from one node to five and
+/// shrinks to one again, under load.
 #[test]
 fn a_group_grows_to_five_nodes_and_shrinks_to_one() {
     let mut s = group(1, 4).clients(2).registers();
@@ -348,7 +354,8 @@ fn a_group_grows_to_five_nodes_and_shrinks_to_one() {
     assert_eq!((voters(&s), s.leader()), (vec![5], Some(5)));
 }
 
-/// §7.6: impossible changes are refused, and the error names the reason.
+/// docs/internals/protocol/membership.md#membership: impossible changes are refused, and the error
+/// names the reason.
 #[test]
 fn impossible_changes_are_refused_with_a_reason() {
     let mut s = group(1, 2).registers();
@@ -382,8 +389,8 @@ fn impossible_changes_are_refused_with_a_reason() {
     settle_except(&mut s, 3);
 }
 
-/// §7.6: one of three nodes is dead. Another one cannot be removed, because the remaining node
-/// would not be a majority.
+/// docs/internals/protocol/membership.md#membership: one of three nodes is dead. Another one cannot
+/// be removed, because the remaining node would not be a majority.
 #[test]
 fn a_removal_that_would_leave_no_majority_is_refused() {
     let mut s = group(3, 0).registers();
@@ -404,7 +411,8 @@ fn a_removal_that_would_leave_no_majority_is_refused() {
     assert_eq!(s.add(1, 1), 2);
 }
 
-/// §7.10: a backup of a deposed leader would lack the writes of its successor.
+/// docs/internals/protocol/membership.md#clients-and-a-group-that-changes: a backup of a deposed
+/// leader would lack the writes of its successor.
 #[test]
 fn a_leader_that_is_cut_off_is_no_source_for_a_backup() {
     let mut s = group(3, 0).registers();
@@ -415,7 +423,8 @@ fn a_leader_that_is_cut_off_is_no_source_for_a_backup() {
         Overview::new(node(leader).members_report(), statuses.collect())
     };
     assert!(seen_at(&s, old, &[1, 2, 3]).confirmed_leader().is_ok());
-    // The followers take the broken connections for the end of the leader, and elect another at once.
+    // The followers take the broken connections for the end of the leader, and elect another at
+    // once.
     s.network_mut().isolate(old, &[]);
     (1..=3).filter(|id| *id != old).for_each(|id| s.node_mut(id).break_connection(old));
     s.until_another_leads(old);

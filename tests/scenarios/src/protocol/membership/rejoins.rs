@@ -1,5 +1,5 @@
 //! Nodes that rejoin, and then meet the data or the log entries of an earlier incarnation
-//! (protocol.md §7.5).
+//! (docs/internals/protocol/restart.md).
 
 use hovercraft_core::admin::Applicant;
 use hovercraft_core::membership::UNCLAIMED;

@@ -1,4 +1,5 @@
-//! Schedules of congestion control (protocol.md §9) that the swarm seldom or never has.
+//! Schedules of congestion control (docs/internals/protocol/flow-control.md) that the swarm seldom
+//! or never has.
 
 use std::time::Duration;
 
@@ -12,7 +13,8 @@ use simulator::{Party, Registers};
 
 use crate::common::{MS, SECOND, US};
 
-/// §9: the leader does not order a request whose client has given up, and ordered entries run.
+/// docs/internals/protocol/flow-control.md: the leader does not order a request whose client has
+/// given up, and ordered entries run.
 ///
 /// 1. The first write fills the leader's window, and its execution takes longer than the client
 ///    waits.
@@ -34,7 +36,8 @@ fn the_leader_orders_no_request_that_was_given_up_in_its_queue() {
     assert!(s.counters(leader).requests_refused_given_up > 0);
 }
 
-/// §9 [a lock holder pauses, and its keep-alive waits behind the pause]
+/// docs/internals/protocol/flow-control.md [a lock holder pauses, and its keep-alive waits behind
+/// the pause]
 ///
 /// No write of a client is answered, as in a cluster that is far behind. So the client pauses for
 /// longer than its session lasts without a keep-alive.
@@ -55,7 +58,8 @@ fn a_client_that_pauses_keeps_its_session() {
     assert_eq!(s.applier(leader).expect("the leader runs").sessions().counters().expired, 0);
 }
 
-/// §9 [keep-alives take effect and their replies are lost, and the client drops its locks]
+/// docs/internals/protocol/flow-control.md [keep-alives take effect and their replies are lost, and
+/// the client drops its locks]
 #[test]
 fn a_client_keeps_a_session_whose_keep_alives_get_no_replies() {
     let mut s = Scenario::cluster(3).with(|config| config.client.session_expiry = Some(200 * MS)).registers();
@@ -82,13 +86,15 @@ fn assert_short_queue(mut setup: Setup, goodput_min: f64) {
     assert!(measured.latency(0.5) < 15 * MS && measured.goodput() > goodput_min, "{measured}");
 }
 
-/// §9: the service is the limit, so requests wait after they are committed.
+/// docs/internals/protocol/flow-control.md: the service is the limit, so requests wait after they
+/// are committed.
 #[test]
 fn clients_slow_down_for_a_queue_before_the_service() {
     assert_short_queue(Setup::new(1, 4, MS / 2), 1_500.0);
 }
 
-/// §9: the processor is the limit, so requests wait in the sockets of the node.
+/// docs/internals/protocol/flow-control.md: the processor is the limit, so requests wait in the
+/// sockets of the node.
 #[test]
 fn clients_slow_down_for_a_queue_in_the_socket() {
     let mut setup = Setup { datagram_time: MS / 5, ..Setup::new(1, 4, Duration::ZERO) };
@@ -96,7 +102,8 @@ fn clients_slow_down_for_a_queue_in_the_socket() {
     assert_short_queue(setup, 1_500.0);
 }
 
-/// §9: a link is the limit, and its queue is so long that it loses nothing. No request is marked.
+/// docs/internals/protocol/flow-control.md: a link is the limit, and its queue is so long that it
+/// loses nothing. No request is marked.
 #[test]
 fn clients_slow_down_for_a_queue_in_the_network() {
     let mut setup = Setup { len: 1_200, ..Setup::new(1, 4, Duration::ZERO) };
@@ -110,11 +117,12 @@ fn alone(mut setup: Setup) -> Setup {
     setup
 }
 
-/// §9 [each request is ordered just before its deadline, and none is answered in time]
+/// docs/internals/protocol/flow-control.md [each request is ordered just before its deadline, and
+/// none is answered in time]
 ///
 /// The service needs 25 ms, and 300 clients offer 18 times as much as it can do. They give up after
-/// a second, so even their longest pauses leave an overload. The nodes need the first
-/// requests to learn how slow the service is.
+/// a second, so even their longest pauses leave an overload. The nodes need the first requests to
+/// learn how slow the service is.
 #[test]
 fn a_slow_service_answers_hundreds_of_clients_in_time() {
     let mut writes = Setup::new(1, 300, 25 * MS);
@@ -140,7 +148,7 @@ fn a_slow_service_answers_hundreds_of_clients_in_time() {
     }
 }
 
-/// §7.8 [a queue of reads multiplies itself]
+/// docs/internals/protocol/loss.md#retransmission [a queue of reads multiplies itself]
 ///
 /// A read takes longer than several timeouts of its client. Its first reply is lost.
 #[test]
@@ -183,9 +191,9 @@ fn assert_link_is_used(setup: &Setup, capacity: f64) {
     assert!(measured.goodput() > capacity * 2.0 / 3.0, "{measured}");
 }
 
-/// §9 Without the rule: a lone client without multicast uses a quarter of a narrow link. The swarm
-/// found this with seed 655504125382. Its leader is the first node, which gets each packet before
-/// the followers.
+/// docs/internals/protocol/flow-control.md Without the rule: a lone client without multicast uses a
+/// quarter of a narrow link. The swarm found this with seed 655504125382. Its leader is the first
+/// node, which gets each packet before the followers.
 #[test]
 fn a_client_does_not_take_its_own_copies_for_a_queue() {
     let mut setup = narrow_and_distant(655504125382);
@@ -193,7 +201,8 @@ fn a_client_does_not_take_its_own_copies_for_a_queue() {
     assert_link_is_used(&setup, 220.0);
 }
 
-/// §9: the leader is the last node to get each packet, and its requests follow those of two followers.
+/// docs/internals/protocol/flow-control.md: the leader is the last node to get each packet, and its
+/// requests follow those of two followers.
 #[test]
 fn a_client_does_not_take_the_copies_of_its_earlier_requests_for_a_queue() {
     let mut setup = narrow_and_distant(1_040_287_813_045);
@@ -201,8 +210,8 @@ fn a_client_does_not_take_the_copies_of_its_earlier_requests_for_a_queue() {
     assert_link_is_used(&setup, 220.0);
 }
 
-/// §9 Without the rule: a node answers direct reads in bursts, and their client uses a third of a
-/// narrow link.
+/// docs/internals/protocol/flow-control.md Without the rule: a node answers direct reads in bursts,
+/// and their client uses a third of a narrow link.
 #[test]
 fn a_client_does_not_take_its_own_bursts_for_a_queue() {
     assert_link_is_used(&Setup { class: Class::Read, ..narrow_and_distant(1) }, 660.0);
@@ -221,8 +230,8 @@ fn overloaded_processors(seed: u64, class: Class, datagram_micros: u64, rate: f6
     (Experiment::new(&setup), [setup.flow(Pace::Rate(rate))])
 }
 
-/// §9: equal clients get equal shares. The swarm found this with the seeds 18442242781727721216 and
-/// 62404375474.
+/// docs/internals/protocol/flow-control.md: equal clients get equal shares. The swarm found this
+/// with the seeds 18442242781727721216 and 62404375474.
 #[test]
 #[ignore = "second tier"]
 fn clients_do_not_split_into_those_with_bundles_and_those_without() {
@@ -235,14 +244,16 @@ fn clients_do_not_split_into_those_with_bundles_and_those_without() {
         let before = bundles(&experiment);
         experiment.offer(&flows, 3 * INTERVAL);
         assert!(bundles(&experiment).iter().zip(&before).all(|(after, before)| after > before), "{class:?}");
-        // A client may pause for 1.5 s after a bundle, so shares are equal only over several pauses.
+        // A client may pause for 1.5 s after a bundle, so shares are equal only over several
+        // pauses.
         let span = experiment.offer(&flows, 8 * INTERVAL);
         let measured = experiment.measure(&span, 0);
         assert!(measured.fairness() >= 0.85, "{measured}");
     }
 }
 
-/// §9: a sudden overload never stops all replies. The same seeds had 0.6 s without any.
+/// docs/internals/protocol/flow-control.md: a sudden overload never stops all replies. The same
+/// seeds had 0.6 s without any.
 #[test]
 fn a_sudden_overload_does_not_stop_all_answers() {
     let (mut experiment, flows) = overloaded_processors(1, Class::Read, 179, 23_250.0);

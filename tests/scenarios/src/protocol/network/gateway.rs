@@ -1,4 +1,4 @@
-//! Simulated clusters behind a gateway (protocol.md §9).
+//! Simulated clusters behind a gateway (docs/internals/protocol/flow-control.md).
 
 use std::time::Duration;
 

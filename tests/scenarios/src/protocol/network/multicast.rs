@@ -1,4 +1,4 @@
-//! Networks that drop multicast (protocol.md §7.15).
+//! Networks that drop multicast (docs/internals/protocol/networks.md#networks-without-multicast).
 
 use hovercraft_core::Mode;
 use hovercraft_multicast::gateway::GatewayConfig;
@@ -9,8 +9,9 @@ use simulator::registers::Request::Add;
 
 use crate::common::{MS, SECOND, call_pair, read_pairs_at_once};
 
-/// §7.15: multicast reaches no node, from the beginning or from some time on. The leader stays, and
-/// operations take no longer than before, except for the first ones.
+/// docs/internals/protocol/networks.md#networks-without-multicast: multicast reaches no node, from
+/// the beginning or from some time on. The leader stays, and operations take no longer than before,
+/// except for the first ones.
 #[test]
 fn a_group_works_without_multicast() {
     for is_lost_later in [false, true] {
@@ -53,8 +54,8 @@ fn work(s: &mut Scenario, seconds: u32) {
     }
 }
 
-/// §7.15: multicast fails for one follower. Within a second, that follower alone gets copies of
-/// requests.
+/// docs/internals/protocol/networks.md#networks-without-multicast: multicast fails for one
+/// follower. Within a second, that follower alone gets copies of requests.
 #[test]
 fn clients_and_gateways_send_copies_only_while_a_node_needs_them() {
     for (sender, gateway) in [(Party::Client(0), None), (Party::Gateway, Some(GatewayConfig::default()))] {
@@ -80,7 +81,8 @@ fn clients_and_gateways_send_copies_only_while_a_node_needs_them() {
     }
 }
 
-/// §7.15: multicast fails for the aggregator alone, and later works again.
+/// docs/internals/protocol/networks.md#networks-without-multicast: multicast fails for the
+/// aggregator alone, and later works again.
 #[test]
 fn an_aggregator_works_without_multicast() {
     let mut s = Scenario::cluster(5)

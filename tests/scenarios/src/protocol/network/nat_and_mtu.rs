@@ -1,4 +1,5 @@
-//! NAT and narrow paths (protocol.md §7.16, §7.17).
+//! NAT and narrow paths (docs/internals/protocol/networks.md#clients-behind-nat,
+//! docs/internals/protocol/networks.md#length-of-datagrams).
 
 use hovercraft_core::client::AROUND_GATEWAY_AFTER;
 use hovercraft_multicast::gateway::GatewayConfig;
@@ -10,8 +11,8 @@ use simulator::world::Nat;
 
 use crate::common::MS;
 
-/// §7.16: no request of a client behind NAT times out, from the first one on and whichever node
-/// answers.
+/// docs/internals/protocol/networks.md#clients-behind-nat: no request of a client behind NAT times
+/// out, from the first one on and whichever node answers.
 #[test]
 fn a_client_behind_nat_never_waits_for_a_timeout() {
     for (nat, has_gateway) in [(Nat::Cone, false), (Nat::Symmetric, false), (Nat::Cone, true)] {
@@ -37,8 +38,8 @@ fn a_client_behind_nat_never_waits_for_a_timeout() {
     }
 }
 
-/// §7.16: the NAT forgets its mappings, and the first reply is lost. The client cannot go around
-/// the gateway.
+/// docs/internals/protocol/networks.md#clients-behind-nat: the NAT forgets its mappings, and the
+/// first reply is lost. The client cannot go around the gateway.
 #[test]
 fn answers_follow_a_client_behind_a_gateway_to_new_ports() {
     let mut s = Scenario::cluster(3)
@@ -55,7 +56,8 @@ fn answers_follow_a_client_behind_a_gateway_to_new_ports() {
     }
 }
 
-/// §7.16: the NAT forgets its mappings while operations are in flight.
+/// docs/internals/protocol/networks.md#clients-behind-nat: the NAT forgets its mappings while
+/// operations are in flight.
 #[test]
 fn a_client_that_moves_keeps_its_session() {
     let mut s = Scenario::cluster(3).with(|config| config.client.remote = true).registers();
@@ -71,8 +73,8 @@ fn a_client_that_moves_keeps_its_session() {
     assert_eq!(s.clients().iter().next().and_then(|client| client.core().session()), session);
 }
 
-/// §7.17 [a tunnel drops long datagrams silently: heartbeats pass, and the follower never catches
-/// up]
+/// docs/internals/protocol/networks.md#length-of-datagrams [a tunnel drops long datagrams silently:
+/// heartbeats pass, and the follower never catches up]
 #[test]
 fn datagrams_shrink_and_grow_with_the_path() {
     let mut s = Scenario::cluster(3).registers();
@@ -91,8 +93,8 @@ fn datagrams_shrink_and_grow_with_the_path() {
     }
 }
 
-/// §7.16: no reply to a request through a gateway passes a symmetric NAT. The client is answered
-/// when it goes around the gateway.
+/// docs/internals/protocol/networks.md#clients-behind-nat: no reply to a request through a gateway
+/// passes a symmetric NAT. The client is answered when it goes around the gateway.
 #[test]
 fn a_client_behind_a_symmetric_nat_goes_around_the_gateway() {
     let mut s = Scenario::cluster(3)
@@ -110,7 +112,8 @@ fn a_client_behind_a_symmetric_nat_goes_around_the_gateway() {
     assert_eq!(s.get(1), 2);
 }
 
-/// §5.2: followers have refused the copy for the group before they receive one of their own.
+/// docs/internals/protocol/normal-case.md#unordered-set: followers have refused the copy for the
+/// group before they receive one of their own.
 #[test]
 fn followers_of_a_deaf_leader_refuse_a_long_request_soon() {
     let mut s = Scenario::cluster(3).with(|config| config.node.limits.request_max = 3_000).registers();

@@ -1,8 +1,9 @@
-//! Nodes report overload, their waits, and whether they serve (protocol.md §9).
+//! Nodes report overload, their waits, and whether they serve
+//! (docs/internals/protocol/flow-control.md).
 //!
 //! In most scenarios one resource is scarce. Under light load no node may report an overload. Under
-//! heavy load the leader must report it all the time, and stay ready like its followers.
-//! The report must end within three seconds after the load.
+//! heavy load the leader must report it all the time, and stay ready like its followers. The report
+//! must end within three seconds after the load.
 
 use std::time::Duration;
 
@@ -176,7 +177,8 @@ fn set_disk(s: &mut Scenario, id: u16, latency: Duration) {
     s.host_mut(id).volume_mut().set_speed(DiskConfig { latency, jitter: Duration::ZERO });
 }
 
-/// §7.7 [equally slow disks pass the leadership around]
+/// docs/internals/protocol/elections.md#partition-pause-asymmetric-loss [equally slow disks pass
+/// the leadership around]
 #[test]
 fn disks_that_stall_in_turn_move_no_leader_and_a_frozen_one_does() {
     let mut s = cluster(3).durable().registers();

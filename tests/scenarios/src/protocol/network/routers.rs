@@ -1,4 +1,4 @@
-//! Workers behind a router (protocol.md §9).
+//! Workers behind a router (docs/internals/protocol/flow-control.md).
 
 use hovercraft_core::Mode;
 use hovercraft_multicast::router::RouterConfig;
@@ -20,8 +20,9 @@ pub(crate) fn await_worker(s: &mut Scenario) {
     s.until("the worker has registered", |world| world.router().is_some_and(|router| router.workers().count() == 1));
 }
 
-/// §9 Without the rule: the router removes the restarted worker, and refuses all requests until its
-/// next announcement. The swarm found this with seed 382445019005.
+/// docs/internals/protocol/flow-control.md Without the rule: the router removes the restarted
+/// worker, and refuses all requests until its next announcement. The swarm found this with
+/// seed 382445019005.
 #[test]
 fn a_worker_stays_although_its_last_process_leaves_late() {
     let mut s = one_worker().registers();
@@ -37,8 +38,8 @@ fn a_worker_stays_although_its_last_process_leaves_late() {
     assert_eq!(s.add(1, 1), 1);
 }
 
-/// §9 Without the rule: a late registration displaces the successor, and the farewell then removes
-/// it. The swarm found this with seed 346720326507.
+/// docs/internals/protocol/flow-control.md Without the rule: a late registration displaces the
+/// successor, and the farewell then removes it. The swarm found this with seed 346720326507.
 #[test]
 fn a_late_registration_of_a_dead_worker_does_not_displace_its_successor() {
     let mut s = one_worker().registers();

@@ -1,5 +1,6 @@
-//! The aggregator (protocol.md §8, §6.7): it dies, pauses, is cut off, runs twice, or returns with
-//! the state of an earlier term.
+//! The aggregator (docs/internals/protocol/aggregator.md,
+//! docs/internals/protocol/invariants.md#the-aggregator-only-repeats): it dies, pauses, is cut off,
+//! runs twice, or returns with the state of an earlier term.
 
 use std::time::Duration;
 
@@ -72,8 +73,8 @@ fn the_leader_arms_again_if_it_first_hears_of_a_follower_through_a_read() {
     assert!(s.counters(leader).aggregator_arms_sent > before);
 }
 
-/// §8: once entries overlap, single ones pass the aggregator too, and half of the heartbeats need no
-/// reply.
+/// docs/internals/protocol/aggregator.md: once entries overlap, single ones pass the aggregator
+/// too, and half of the heartbeats need no reply.
 #[test]
 fn under_load_the_leader_hears_little_from_its_followers() {
     let mut s = cluster(9).registers();
@@ -207,8 +208,8 @@ fn a_restarted_aggregator_counts_nothing_until_it_is_armed() {
     assert!(s.aggregator(0).expect("the process runs").totals().acks_counted > 0);
 }
 
-/// §6.6: an AggCommit that overtakes its Append must commit nothing on a follower whose log has
-/// diverged.
+/// docs/internals/protocol/invariants.md#notices-commit-only-verified-entries: an AggCommit that
+/// overtakes its Append must commit nothing on a follower whose log has diverged.
 ///
 /// 1. Follower F alone receives an entry from the old leader.
 /// 2. Another leader is elected without F and the old leader, and commits other entries.
@@ -354,8 +355,8 @@ fn the_group_works_while_leader_and_aggregator_are_cut_off() {
     }
 }
 
-/// §6.7 [the aggregator counts the leader and two followers, and the leader loses power before its
-/// sync]
+/// docs/internals/protocol/invariants.md#the-aggregator-only-repeats [the aggregator counts the
+/// leader and two followers, and the leader loses power before its sync]
 ///
 /// 1. Two followers are cut off. The other two are fast, and the leader's disk needs 20 ms.
 /// 2. The fast followers acknowledge an entry.
@@ -451,7 +452,8 @@ fn forged_agg_commits_are_counted_and_commit_nothing() {
     assert_eq!(s.get(1), 1);
 }
 
-/// §6.7: a group has four voters and one learner. Two voters and the learner are not a majority.
+/// docs/internals/protocol/invariants.md#the-aggregator-only-repeats: a group has four voters and
+/// one learner. Two voters and the learner are not a majority.
 #[test]
 fn the_aggregator_does_not_count_learners() {
     let mut s = cluster(4).with(|config| config.spares = 1).registers();
@@ -483,8 +485,9 @@ fn the_aggregator_does_not_count_learners() {
     s.converge();
 }
 
-/// §6.7: the disk of a new leader is slow. So when the leader and two followers have been heard,
-/// the majority holds only entries of an earlier term. The aggregator must not announce them.
+/// docs/internals/protocol/invariants.md#the-aggregator-only-repeats: the disk of a new leader is
+/// slow. So when the leader and two followers have been heard, the majority holds only entries of
+/// an earlier term. The aggregator must not announce them.
 #[test]
 fn the_aggregator_announces_no_index_of_an_earlier_term() {
     let mut s = cluster(5).durable().registers();
@@ -503,8 +506,9 @@ fn the_aggregator_announces_no_index_of_an_earlier_term() {
     s.converge();
 }
 
-/// §6.6: a node receives an AggCommit of a term that it does not know yet. That AggCommit says
-/// nothing about the entries that the node has from the earlier leader.
+/// docs/internals/protocol/invariants.md#notices-commit-only-verified-entries: a node receives an
+/// AggCommit of a term that it does not know yet. That AggCommit says nothing about the entries
+/// that the node has from the earlier leader.
 ///
 /// 1. Follower F alone receives three entries from the old leader.
 /// 2. Another leader is elected without F and the old leader, and commits other entries.

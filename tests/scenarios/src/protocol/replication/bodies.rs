@@ -1,12 +1,14 @@
-//! Request bodies that are missing where they are needed (protocol.md §7.1, §7.3).
+//! Request bodies that are missing where they are needed
+//! (docs/internals/protocol/loss.md#missing-body,
+//! docs/internals/protocol/elections.md#leader-dies).
 
 use lab::Scenario;
 use simulator::registers::Request::Add;
 
 use crate::common::{MS, SECOND};
 
-/// §7.1: a request reaches only the leader. The followers must fetch its body, without a
-/// retransmission by the client.
+/// docs/internals/protocol/loss.md#missing-body: a request reaches only the leader. The followers
+/// must fetch its body, without a retransmission by the client.
 #[test]
 fn followers_fetch_a_body_that_only_the_leader_received() {
     let mut s = Scenario::cluster(3).clients_send_once().registers();
@@ -19,8 +21,9 @@ fn followers_fetch_a_body_that_only_the_leader_received() {
     assert_eq!([n2, n3].map(|id| s.counters(id).bodies_fetched), [1, 1]);
 }
 
-/// §7.2: a follower that is far behind gets short bodies with their entries. It fetches only those
-/// of the entries that it was sent while it was in step.
+/// docs/internals/protocol/loss.md#lost-or-reordered-append: a follower that is far behind gets
+/// short bodies with their entries. It fetches only those of the entries that it was sent while it
+/// was in step.
 #[test]
 fn a_follower_that_is_far_behind_gets_bodies_with_its_entries() {
     let mut s = Scenario::cluster(3).with(|config| config.node.limits.in_step_entries_max = 16).registers();
@@ -35,7 +38,8 @@ fn a_follower_that_is_far_behind_gets_bodies_with_its_entries() {
     assert!(s.counters(away).bodies_fetched <= 16, "{}", s.counters(away).bodies_fetched);
 }
 
-/// §7.1 [overload: bodies expire on followers while still queued at the leader]
+/// docs/internals/protocol/loss.md#missing-body [overload: bodies expire on followers while still
+/// queued at the leader]
 ///
 /// 1. The leader receives no acknowledgements for 180 ms, so most of 100 requests wait there.
 /// 2. Requests may be ordered for 60 ms, and followers keep bodies for 120 ms.
@@ -66,7 +70,8 @@ fn the_leader_orders_no_request_whose_body_followers_have_dropped() {
     s.converge();
 }
 
-/// §7.3 [the body of a truncated entry is gone everywhere]
+/// docs/internals/protocol/elections.md#leader-dies [the body of a truncated entry is gone
+/// everywhere]
 ///
 /// 1. A request reaches only the leader and follower F. The leader orders it, and only F receives
 ///    the entry.
@@ -92,7 +97,8 @@ fn the_request_of_a_replaced_entry_is_ordered_again() {
     s.converge();
 }
 
-/// §7.1 [requests that were ordered long ago are ordered again]
+/// docs/internals/protocol/loss.md#missing-body [requests that were ordered long ago are ordered
+/// again]
 ///
 /// 1. A follower receives all requests, but no Appends, while the group executes 10 000 requests.
 /// 2. The follower catches up.
@@ -118,7 +124,8 @@ fn a_follower_that_is_behind_sends_no_forward_ids_for_old_requests() {
     assert_eq!(s.counters(leader).requests_ordered - before, MANY);
 }
 
-/// §7.1 [its ForwardIds messages move the log on, so that each snapshot is too old]
+/// docs/internals/protocol/loss.md#missing-body [its ForwardIds messages move the log on, so that
+/// each snapshot is too old]
 ///
 /// 1. The leader keeps 10 entries. A follower receives 40 requests, and none of their entries.
 /// 2. The follower waits for a snapshot. Its ForwardIds messages would make the leader order the
@@ -147,7 +154,8 @@ fn a_follower_behind_a_short_log_sends_no_forward_ids() {
     assert_eq!(s.node(f).map(|node| node.unordered().len()), Some(0));
 }
 
-/// §7.1 [outdated ForwardIds messages occupy all places in flight]
+/// docs/internals/protocol/loss.md#missing-body [outdated ForwardIds messages occupy all places in
+/// flight]
 #[test]
 fn outdated_forward_ids_do_not_delay_a_deaf_leader() {
     let mut s = Scenario::cluster(3).with(|config| config.node.limits.fetch.in_flight_max = 1).registers();
@@ -194,7 +202,7 @@ fn old_copies_reach_a_follower(client: usize) -> (Scenario, u16, u16) {
     (s, leader, f)
 }
 
-/// §7.1 [each ForwardIds message moves the whole body]
+/// docs/internals/protocol/loss.md#missing-body [each ForwardIds message moves the whole body]
 #[test]
 fn the_leader_fetches_a_copy_of_an_old_request_for_a_session_only_twice() {
     let (mut s, leader, f) = old_copies_reach_a_follower(1);
@@ -204,7 +212,8 @@ fn the_leader_fetches_a_copy_of_an_old_request_for_a_session_only_twice() {
     assert_eq!((bodies.hits(), s.counters(leader).requests_answered_from_cache - answered), (2, 2));
 }
 
-/// §7.8 [a deaf leader replies from its cache, and never hears the client pull the long reply]
+/// docs/internals/protocol/loss.md#retransmission [a deaf leader replies from its cache, and never
+/// hears the client pull the long reply]
 #[test]
 fn a_follower_answers_an_old_write_that_the_leader_knows_only_by_forward_ids() {
     let (mut s, leader, _) = old_copies_reach_a_follower(0);
@@ -214,7 +223,8 @@ fn a_follower_answers_an_old_write_that_the_leader_knows_only_by_forward_ids() {
     assert_eq!(s.add(1, 1), 43, "the write has taken effect once");
 }
 
-/// §7.1: the ForwardIds messages about a request have ended, but no body has reached the leader.
+/// docs/internals/protocol/loss.md#missing-body: the ForwardIds messages about a request have
+/// ended, but no body has reached the leader.
 #[test]
 fn forward_ids_begin_again_after_a_retransmission() {
     let mut s = Scenario::cluster(3).registers();
@@ -231,7 +241,8 @@ fn forward_ids_begin_again_after_a_retransmission() {
     assert_eq!(s.client(0).outstanding(), 0);
 }
 
-/// §7.1: the same without a retransmission, when another node becomes the leader.
+/// docs/internals/protocol/loss.md#missing-body: the same without a retransmission, when another
+/// node becomes the leader.
 #[test]
 fn forward_ids_begin_again_for_a_new_leader() {
     let mut s = Scenario::cluster(3).clients_send_once().registers();

@@ -1,4 +1,8 @@
-//! Flows between nodes over long and narrow paths (protocol.md §5.3, §7.1, §7.2, §7.4).
+//! Flows between nodes over long and narrow paths
+//! (docs/internals/protocol/normal-case.md#order-and-replier,
+//! docs/internals/protocol/loss.md#missing-body,
+//! docs/internals/protocol/loss.md#lost-or-reordered-append,
+//! docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins).
 
 use std::time::Duration;
 
@@ -112,7 +116,8 @@ fn lose_some(s: &mut Scenario, id: u16) {
     s.lose("*").to(id).not_from(Party::Client(0)).which(move |_| rng.random_bool(0.01));
 }
 
-/// §7.2: a node at a second site was down, and the clients go on writing.
+/// docs/internals/protocol/loss.md#lost-or-reordered-append: a node at a second site was down, and
+/// the clients go on writing.
 #[test]
 fn a_distant_node_catches_up_under_load() {
     for (count, len, one_way, round_trips) in
@@ -129,7 +134,8 @@ fn a_distant_node_catches_up_under_load() {
     }
 }
 
-/// §7.2: random loss costs the lost Appends, and not the whole window behind each of them.
+/// docs/internals/protocol/loss.md#lost-or-reordered-append: random loss costs the lost Appends,
+/// and not the whole window behind each of them.
 #[test]
 fn a_distant_node_catches_up_although_datagrams_are_lost() {
     let (mut s, [leader, _, far]) = cluster(0, |_| {});
@@ -142,7 +148,8 @@ fn a_distant_node_catches_up_although_datagrams_are_lost() {
     assert!(s.last(far) >= goal && sent < 2600, "at {} of {goal} after {sent} Appends", s.last(far));
 }
 
-/// §7.2 [each report of a gap starts the transfer again]
+/// docs/internals/protocol/loss.md#lost-or-reordered-append [each report of a gap starts the
+/// transfer again]
 ///
 /// The leader has dropped the lost entries from its memory when the follower reports the gap.
 #[test]
@@ -162,8 +169,9 @@ fn gaps_in_entries_from_the_journal_cost_only_the_lost_appends() {
     assert!(s.last(far) >= goal && sent < 1600, "at {} of {goal} after {sent} Appends", s.last(far));
 }
 
-/// §7.2 [the wait for one gap counts as a round trip, and each lost repair stalls the follower for
-/// up to 2 s]. The swarm found this with seed 429794034620.
+/// docs/internals/protocol/loss.md#lost-or-reordered-append [the wait for one gap counts as a round
+/// trip, and each lost repair stalls the follower for up to 2 s]. The swarm found this with
+/// seed 429794034620.
 ///
 /// The follower needs about 2 s for the entries that it has missed. Appends keep arriving all that
 /// time, so the leader's retransmission timer never expires.
@@ -214,7 +222,8 @@ fn share_a_narrow_link(s: &mut Scenario, leader: u16, id: u16) {
     assert_eq!(s.term(leader), term);
 }
 
-/// §7.2 [a node that catches up fills the leader's link, and every write waits behind it]
+/// docs/internals/protocol/loss.md#lost-or-reordered-append [a node that catches up fills the
+/// leader's link, and every write waits behind it]
 #[test]
 fn a_node_that_catches_up_leaves_room_for_clients() {
     let (mut s, [leader, _, away]) = cluster(0, |_| {});
@@ -222,8 +231,9 @@ fn a_node_that_catches_up_leaves_room_for_clients() {
     share_a_narrow_link(&mut s, leader, away);
 }
 
-/// §7.2: clients offer twice as much as links of 20 Mbit/s carry, and a follower is down for 3 s.
-/// They keep their rate when it returns, and it catches up once they leave it half of its link.
+/// docs/internals/protocol/loss.md#lost-or-reordered-append: clients offer twice as much as links
+/// of 20 Mbit/s carry, and a follower is down for 3 s. They keep their rate when it returns, and it
+/// catches up once they leave it half of its link.
 #[test]
 #[ignore = "second tier"]
 fn a_node_behind_a_full_link_slows_no_client_and_catches_up_when_the_load_falls() {
@@ -249,7 +259,8 @@ fn a_node_behind_a_full_link_slows_no_client_and_catches_up_when_the_load_falls(
     assert_eq!(experiment.elections(), 0);
 }
 
-/// §7.2 [one write of 50 kB stops a follower for ever, whose link queues 30 kB]
+/// docs/internals/protocol/loss.md#lost-or-reordered-append [one write of 50 kB stops a follower
+/// for ever, whose link queues 30 kB]
 #[test]
 fn long_bodies_pass_a_queue_that_is_shorter_than_one_of_them() {
     for (mode, mbit) in [(Mode::Hovercraft, 5), (Mode::Hovercraft, 100), (Mode::Raft, 20)] {
@@ -269,7 +280,8 @@ fn long_bodies_pass_a_queue_that_is_shorter_than_one_of_them() {
     }
 }
 
-/// §7.2 [a queue makes a follower look silent, and the leader fills it with bodies that it has]
+/// docs/internals/protocol/loss.md#lost-or-reordered-append [a queue makes a follower look silent,
+/// and the leader fills it with bodies that it has]
 #[test]
 fn a_follower_that_was_only_unheard_is_sent_no_long_bodies() {
     let (mut s, [leader, _, unheard]) = cluster(0, |_| {});
@@ -283,7 +295,7 @@ fn a_follower_that_was_only_unheard_is_sent_no_long_bodies() {
     assert_eq!(fragments.hits(), 0);
 }
 
-/// §7.1 [each window of pieces goes round all followers]
+/// docs/internals/protocol/loss.md#missing-body [each window of pieces goes round all followers]
 #[test]
 fn bodies_that_only_the_leader_has_are_asked_of_the_leader() {
     let (mut s, leader, followers) = nine_with_deaf_followers();
@@ -295,7 +307,8 @@ fn bodies_that_only_the_leader_has_are_asked_of_the_leader() {
     assert!(in_vain < 100 && s.counters(leader).bodies_sent > 100, "{in_vain} questions in vain");
 }
 
-/// §7.1 [the followers pause for 256 ms after they have asked each other]
+/// docs/internals/protocol/loss.md#missing-body [the followers pause for 256 ms after they have
+/// asked each other]
 #[test]
 fn a_long_body_that_only_the_leader_has_soon_reaches_eight_followers() {
     let (mut s, leader, followers) = nine_with_deaf_followers();
@@ -307,7 +320,8 @@ fn a_long_body_that_only_the_leader_has_soon_reaches_eight_followers() {
     }
 }
 
-/// §7.4: a snapshot leaves room for clients too.
+/// docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins: a snapshot leaves room for
+/// clients too.
 #[test]
 fn a_snapshot_leaves_room_for_clients() {
     let (mut s, [leader, _, away]) = cluster(2 << 20, |config| config.node.limits.retention.entries_max = 100);
@@ -316,7 +330,8 @@ fn a_snapshot_leaves_room_for_clients() {
     assert_eq!(s.counters(away).snapshots_installed, 1);
 }
 
-/// §7.4: a snapshot of 1024 chunks crosses a round trip of 60 ms. Only lost chunks are sent twice.
+/// docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins: a snapshot of 1024 chunks
+/// crosses a round trip of 60 ms. Only lost chunks are sent twice.
 #[test]
 fn a_snapshot_fills_a_long_path() {
     for (is_lossy, millis, sent_max) in [(false, 900, 1050), (true, 2200, 1150)] {
@@ -332,7 +347,8 @@ fn a_snapshot_fills_a_long_path() {
     }
 }
 
-/// §7.1: a distant node that hears no client fetches all bodies, and keeps up.
+/// docs/internals/protocol/loss.md#missing-body: a distant node that hears no client fetches all
+/// bodies, and keeps up.
 #[test]
 fn a_distant_node_fetches_bodies_as_fast_as_they_are_written() {
     let (mut s, [leader, near, far]) = cluster(0, |_| {});
@@ -347,9 +363,11 @@ fn a_distant_node_fetches_bodies_as_fast_as_they_are_written() {
     assert!(behind < 250 && sent < 700, "{behind} entries behind; {sent} bodies were sent for 600 writes");
 }
 
-/// §7.1 [after an overload the follower fetches one body in each round trip]
+/// docs/internals/protocol/loss.md#missing-body [after an overload the follower fetches one body in
+/// each round trip]
 ///
-/// A distant node gets 300 Appends of one entry each, and no body until it has given all of them up.
+/// A distant node gets 300 Appends of one entry each, and no body until it has given all of them
+/// up.
 #[test]
 fn a_node_that_has_given_up_many_bodies_fetches_them_together() {
     let (mut s, [leader, _, far]) = cluster(0, |_| {});
@@ -368,7 +386,8 @@ fn a_node_that_has_given_up_many_bodies_fetches_them_together() {
     assert!(took < 110 * MS, "300 bodies took {took:?}, and a round trip takes 10 ms");
 }
 
-/// §5.3 [the group orders only 32 entries for each node in one round trip]
+/// docs/internals/protocol/normal-case.md#order-and-replier [the group orders only 32 entries for
+/// each node in one round trip]
 #[test]
 fn a_distant_majority_or_slow_disks_do_not_limit_the_rate_of_writes() {
     for has_slow_disks in [false, true] {
@@ -388,8 +407,8 @@ fn a_distant_majority_or_slow_disks_do_not_limit_the_rate_of_writes() {
     }
 }
 
-/// §5.3: requests wait at the leader and not in the queues of slow nodes, so a crash loses few
-/// replies.
+/// docs/internals/protocol/normal-case.md#order-and-replier: requests wait at the leader and not in
+/// the queues of slow nodes, so a crash loses few replies.
 #[test]
 fn the_queues_of_slow_nodes_stay_short() {
     let (mut s, cast @ [leader, ..]) = cluster(0, |_| {});
@@ -404,8 +423,8 @@ fn the_queues_of_slow_nodes_stay_short() {
     assert!((32..48).contains(&longest), "{longest}");
 }
 
-/// §7.1: a lost piece does not wait for the timeout of its long body, once later pieces have
-/// arrived. The swarm found this with seed 587538628326.
+/// docs/internals/protocol/loss.md#missing-body: a lost piece does not wait for the timeout of its
+/// long body, once later pieces have arrived. The swarm found this with seed 587538628326.
 ///
 /// The other pieces arrive after 9 ms. The follower then waits for 5 ms, and its Fetch takes 18 ms.
 #[test]

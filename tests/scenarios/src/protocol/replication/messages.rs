@@ -1,4 +1,6 @@
-//! Messages between nodes that are lost or arrive too early or too late (protocol.md §5, §6.6).
+//! Messages between nodes that are lost or arrive too early or too late
+//! (docs/internals/protocol/normal-case.md,
+//! docs/internals/protocol/invariants.md#notices-commit-only-verified-entries).
 
 use lab::Scenario;
 use prerequisites::sample;
@@ -7,7 +9,8 @@ use simulator::registers::Request::{Add, Set};
 
 use crate::common::MS;
 
-/// §6.6: a notice must commit nothing on a follower whose log has diverged.
+/// docs/internals/protocol/invariants.md#notices-commit-only-verified-entries: a notice must commit
+/// nothing on a follower whose log has diverged.
 ///
 /// 1. Follower F alone receives an entry from the old leader.
 /// 2. Another leader is elected without F and the old leader, and commits other entries.
@@ -45,10 +48,11 @@ fn a_commit_notice_commits_nothing_in_a_divergent_log() {
     s.converge();
 }
 
-/// §5.4 [the very last Append, notice or acknowledgement of an idle system is lost]
+/// docs/internals/protocol/normal-case.md#append [the very last Append, notice or acknowledgement
+/// of an idle system is lost]
 ///
-/// Neither a later message nor a retransmission by the client makes up for the loss. The
-/// group must repair it within 100 ms.
+/// Neither a later message nor a retransmission by the client makes up for the loss. The group must
+/// repair it within 100 ms.
 #[test]
 fn the_last_message_of_an_idle_group_is_retransmitted_if_it_is_lost() {
     // Followers in a group of three commit early. In a group of five they wait for a notice.
@@ -71,7 +75,8 @@ fn the_last_message_of_an_idle_group_is_retransmitted_if_it_is_lost() {
     }
 }
 
-/// §5.6: a replier that cannot know that an entry is committed gets a commit notice at once.
+/// docs/internals/protocol/normal-case.md#commit: a replier that cannot know that an entry is
+/// committed gets a commit notice at once.
 #[test]
 fn a_reply_does_not_wait_for_a_heartbeat() {
     let mut s = Scenario::cluster(5).clients(2).clients_send_once().registers();
@@ -84,7 +89,8 @@ fn a_reply_does_not_wait_for_a_heartbeat() {
     s.stop(&heartbeats);
 }
 
-/// §5.5 [a report per reply doubles the datagrams of a busy group]
+/// docs/internals/protocol/normal-case.md#acknowledgement [a report per reply doubles the datagrams
+/// of a busy group]
 ///
 /// A follower reports the entries that it has applied and answered with its next acknowledgement.
 #[test]

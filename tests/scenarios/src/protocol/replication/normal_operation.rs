@@ -1,4 +1,5 @@
-//! The normal case and its repair mechanisms on whole simulated clusters (protocol.md §5, §7).
+//! The normal case and its repair mechanisms on whole simulated clusters
+//! (docs/internals/protocol/normal-case.md, docs/internals/protocol.md).
 
 use crate::common::{
     MS, SECOND, US, begin, call, class_of, cluster, cluster_of, converge, counters, drain, jitter, value,
@@ -71,8 +72,8 @@ fn one_shared_append_serves_all_followers() {
     assert_eq!(packets, [50, 50, 50]);
 }
 
-/// §7.6: a leader that is about to stop transfers leadership first. So clients wait a few round
-/// trips instead of an election timeout.
+/// docs/internals/protocol/membership.md#membership: a leader that is about to stop transfers
+/// leadership first. So clients wait a few round trips instead of an election timeout.
 #[test]
 fn a_stopping_leader_transfers_leadership_without_an_election_timeout() {
     for nodes in [2, 3, 5] {
@@ -265,7 +266,8 @@ fn a_sessionless_client_is_answered_once_in_the_c_format() {
         let me = "10.9.9.9:777".parse().unwrap();
         let mut packet = vec![0xcc, 8, policy, 0xc0, 0xab, 0xcd, 0, 1];
         packet.extend_from_slice(&request.encode());
-        // A copy of a write is not a second request. A copy of a read is (protocol.md §3.3).
+        // A copy of a write is not a second request. A copy of a read is
+        // (docs/internals/protocol/sessions.md).
         (0..copies).for_each(|_| world.network_mut().send_raw_to_group(me, packet.clone().into()));
         world.run_for(50 * MS);
         let answers = world.network_mut().mailbox(me);

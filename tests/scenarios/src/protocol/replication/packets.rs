@@ -1,6 +1,7 @@
 //! Counts the datagrams that two writes cost a node, for each mode and number of nodes, and
-//! compares them with the numbers derived by hand (protocol.md §8). One client sends one pair of
-//! writes after the other. A pair shares one Append, and is the least that uses the aggregator.
+//! compares them with the numbers derived by hand (docs/internals/protocol/aggregator.md). One
+//! client sends one pair of writes after the other. A pair shares one Append, and is the least that
+//! uses the aggregator.
 //!
 //! `cargo test -p scenarios packets -- --include-ignored --nocapture` prints the table.
 
@@ -89,8 +90,8 @@ fn write(world: &mut World, count: u64) {
 }
 
 /// Datagrams that the leader sends and receives for a pair of writes, derived by hand. With all
-/// replier queues empty, the replier needs no notice, and the other nodes learn the commit index from
-/// the next Append.
+/// replier queues empty, the replier needs no notice, and the other nodes learn the commit index
+/// from the next Append.
 fn by_hand(mode: Mode, unicast: bool, nodes: u16) -> (f64, f64) {
     let others = f64::from(nodes - 1);
     let (appends, acknowledgements) = match mode {

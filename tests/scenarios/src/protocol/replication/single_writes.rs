@@ -1,4 +1,5 @@
-//! The node that answers a client with one operation in flight (protocol.md §5.3).
+//! The node that answers a client with one operation in flight
+//! (docs/internals/protocol/normal-case.md#order-and-replier).
 
 use std::time::Duration;
 
@@ -63,7 +64,8 @@ fn a_distant_follower_loses_the_tie() {
     assert!(node != far && hops == 3, "n{node} answers in {hops} hops");
 }
 
-/// §5.3 [a paused replier gets eight writes of a sequential client, and each costs a timeout]
+/// docs/internals/protocol/normal-case.md#order-and-replier [a paused replier gets eight writes of
+/// a sequential client, and each costs a timeout]
 #[test]
 fn a_replier_that_dies_or_pauses_costs_one_timeout_at_most() {
     for dies in [false, true] {

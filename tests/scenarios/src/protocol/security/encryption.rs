@@ -1,4 +1,4 @@
-//! Clusters in which every process has real protectors (protocol.md §3.5).
+//! Clusters in which every process has real protectors (docs/internals/protocol/keys.md).
 
 use std::time::Duration;
 

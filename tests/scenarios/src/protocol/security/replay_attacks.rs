@@ -1,5 +1,6 @@
-//! Recorded replies (protocol.md §3.5). A seal keeps an attacker from changing a packet, but rids
-//! recur, so a long recording has a reply for each. These tests write the rid instead.
+//! Recorded replies (docs/internals/protocol/keys.md). A seal keeps an attacker from changing a
+//! packet, but rids recur, so a long recording has a reply for each. These tests write the rid
+//! instead.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -56,8 +57,8 @@ impl Recorder {
     }
 }
 
-/// §3.5 Without the rule: a recorded reply confirms a write while no node runs. A recorded DROP
-/// denies one.
+/// docs/internals/protocol/keys.md Without the rule: a recorded reply confirms a write while no
+/// node runs. A recorded DROP denies one.
 #[test]
 fn no_recorded_packet_completes_a_request_behind_a_router() {
     let mut s = routers::one_worker().with(|config| config.client.nonce_seed = Some(77)).registers();
@@ -91,8 +92,8 @@ fn no_recorded_packet_completes_a_sessionless_request_behind_a_gateway() {
     assert!(!s.clients().has_completions_of(0));
 }
 
-/// §3.5 Without the rule: a recorded reply confirms a keep-alive, and the client relies on an
-/// expired lease.
+/// docs/internals/protocol/keys.md Without the rule: a recorded reply confirms a keep-alive, and
+/// the client relies on an expired lease.
 #[test]
 fn no_recorded_reply_extends_a_lease() {
     let expiry = 400 * MS;

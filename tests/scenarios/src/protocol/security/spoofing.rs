@@ -1,4 +1,6 @@
-//! Messages with a false sender, and messages corrupted on the way (protocol.md §6.12, §7.5).
+//! Messages with a false sender, and messages corrupted on the way
+//! (docs/internals/protocol/invariants.md#no-panics-on-network-input,
+//! docs/internals/protocol/restart.md).
 
 use bytes::Bytes;
 use hovercraft_core::message::{AppendAck, Envelope, Message};
@@ -10,7 +12,8 @@ use simulator::world::peer_address;
 
 use crate::common::{MS, US};
 
-/// §7.5: messages of a second process with a known node id are refused, and the process is told.
+/// docs/internals/protocol/restart.md: messages of a second process with a known node id are
+/// refused, and the process is told.
 #[test]
 fn a_second_process_with_a_known_node_id_is_refused() {
     let mut s = Scenario::cluster(3).registers();
@@ -62,7 +65,8 @@ fn spoofed_acknowledgements_are_counted_and_commit_nothing() {
     assert_eq!(s.add(1, 1), 1);
 }
 
-/// §6.12: packets from a member's address may be forged or corrupted.
+/// docs/internals/protocol/invariants.md#no-panics-on-network-input: packets from a member's
+/// address may be forged or corrupted.
 #[test]
 fn garbage_from_a_members_address_is_counted_and_harmless() {
     let mut s = Scenario::cluster(3).registers();

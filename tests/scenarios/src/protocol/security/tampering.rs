@@ -1,5 +1,6 @@
 //! Forgers that change fields in genuine messages, and send them from the address of their sender
-//! (protocol.md §3.5, §8). Each does harm in a cluster without keys, and none in one with keys.
+//! (docs/internals/protocol/keys.md, docs/internals/protocol/aggregator.md). Each does harm in a
+//! cluster without keys, and none in one with keys.
 
 use std::cell::RefCell;
 use std::rc::Rc;
@@ -141,8 +142,8 @@ fn an_agg_commit_that_overtakes_its_append_counts_after_it() {
     assert_eq!(s.commit(late), s.commit(leader));
 }
 
-/// Two of five nodes have two entries. The aggregator invents the third acknowledgement from all that
-/// it has seen, and changes the Append that it passes on.
+/// Two of five nodes have two entries. The aggregator invents the third acknowledgement from all
+/// that it has seen, and changes the Append that it passes on.
 #[test]
 fn a_captured_aggregator_commits_nothing() {
     let mut s = aggregated(true);

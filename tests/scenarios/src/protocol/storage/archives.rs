@@ -1,6 +1,8 @@
-//! Continuous backup and point-in-time recovery (protocol.md §7.21).
+//! Continuous backup and point-in-time recovery
+//! (docs/internals/protocol/archive.md#archive-and-replay).
 //!
-//! Every replay here is compared with the state and the metadata that the replicas had at its entry.
+//! Every replay here is compared with the state and the metadata that the replicas had at its
+//! entry.
 
 use std::cell::Cell;
 use std::path::{Path, PathBuf};
@@ -351,7 +353,8 @@ fn a_replay_gets_neither_past_a_missing_file_nor_past_the_last_time() {
     c.replay(Target::Entry(missing - 1)).unwrap();
 }
 
-/// A killed archiver may leave a segment whose name is not synced, and an idle cluster causes no later sync.
+/// A killed archiver may leave a segment whose name is not synced, and an idle cluster causes no
+/// later sync.
 #[test]
 fn what_a_restarted_archiver_reports_as_archived_survives_a_power_loss() {
     let mut c = Cluster::archived(|_| {});
@@ -385,7 +388,8 @@ struct Cluster {
     client: usize,
     /// The program that replays.
     program: usize,
-    /// See [`Counting::bonus`]. It applies to the copies of the service that are created from now on.
+    /// See [`Counting::bonus`]. It applies to the copies of the service that are created from now
+    /// on.
     bonus: Rc<Cell<u64>>,
 }
 
@@ -404,7 +408,8 @@ impl Cluster {
         Self { s, archiving: Archiving::new(1, config), client: 0, program: 0, bonus }
     }
 
-    /// Returns a cluster whose archive has its first base. It has had no request, and so has no time of day.
+    /// Returns a cluster whose archive has its first base. It has had no request, and so has no
+    /// time of day.
     fn archived(change: impl FnOnce(&mut WorldConfig)) -> Self {
         let mut cluster = Self::new(change);
         cluster.s.elect();

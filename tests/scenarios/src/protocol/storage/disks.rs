@@ -1,5 +1,6 @@
-//! The journal as a part of the log (protocol.md §7.4), and damage on the disk of a running node
-//! (§7.5).
+//! The journal as a part of the log
+//! (docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins), and damage on the disk of a
+//! running node (docs/internals/protocol/restart.md).
 
 use r2p2::client::Class;
 use simulator::registers::Request;
@@ -129,8 +130,8 @@ fn a_damaged_journal_is_found_and_replaced() {
     converge(&mut world);
 }
 
-/// §7.5 Without the rule: the leader's disk is also full, and a follower waits forever although
-/// other nodes have snapshots.
+/// docs/internals/protocol/restart.md Without the rule: the leader's disk is also full, and a
+/// follower waits forever although other nodes have snapshots.
 #[test]
 fn a_follower_gets_a_snapshot_if_the_leader_can_neither_read_nor_replace_its_journal() {
     let (mut world, leader) = durable();

@@ -1,5 +1,7 @@
 //! Durable nodes: acknowledged operations survive although every process may die at any step
-//! (protocol.md §6.1, §6.2, §7.5).
+//! (docs/internals/protocol/invariants.md#rafts-guarantees,
+//! docs/internals/protocol/invariants.md#no-acknowledgement-without-the-body,
+//! docs/internals/protocol/restart.md).
 
 use std::time::Duration;
 
@@ -103,8 +105,8 @@ fn writes_survive_a_crash_of_a_node_at_any_step() {
     }
 }
 
-/// A voter that forgets its vote could vote twice in one term (§7.5). A durable node must remember
-/// its vote even if it dies directly after voting.
+/// A voter that forgets its vote could vote twice in one term (docs/internals/protocol/restart.md).
+/// A durable node must remember its vote even if it dies directly after voting.
 #[test]
 fn a_vote_survives_a_crash() {
     for seed in sample(0..20, 2) {
@@ -165,8 +167,8 @@ fn a_majority_with_broken_disks_stops_the_group_without_losing_writes() {
     converge(&mut world);
 }
 
-/// §7.5: a node with a replaced disk has forgotten its votes and acknowledgements, so it must not
-/// continue under the known identity.
+/// docs/internals/protocol/restart.md: a node with a replaced disk has forgotten its votes and
+/// acknowledgements, so it must not continue under the known identity.
 #[test]
 fn a_replaced_disk_is_refused() {
     let mut world = durable(1, 3, |_| {});
@@ -226,8 +228,9 @@ fn slow_disks_cause_no_elections() {
     converge(&mut world);
 }
 
-/// §7.7: a leader whose disk hangs still sends heartbeats, so no node replaces it. It must transfer
-/// leadership itself, or the group would stall without any error.
+/// docs/internals/protocol/elections.md#partition-pause-asymmetric-loss: a leader whose disk hangs
+/// still sends heartbeats, so no node replaces it. It must transfer leadership itself, or the group
+/// would stall without any error.
 #[test]
 fn a_leader_whose_disk_hangs_transfers_leadership() {
     let mut world = durable(1, 3, |config| {
@@ -249,8 +252,8 @@ fn a_leader_whose_disk_hangs_transfers_leadership() {
     );
 }
 
-/// §7.7: the group would execute one window for each sync of its leader. If all disks are slow, no
-/// other node would do better.
+/// docs/internals/protocol/elections.md#partition-pause-asymmetric-loss: the group would execute
+/// one window for each sync of its leader. If all disks are slow, no other node would do better.
 #[test]
 fn a_leader_whose_disk_alone_is_slow_transfers_leadership() {
     let slow = DiskConfig { latency: 200 * MS, jitter: Duration::ZERO };
@@ -266,8 +269,8 @@ fn a_leader_whose_disk_alone_is_slow_transfers_leadership() {
     }
 }
 
-/// §6.11: a follower whose disk hangs keeps its log in memory within the limits, even while the
-/// rest of the group continues.
+/// docs/internals/protocol/invariants.md#everything-is-bounded: a follower whose disk hangs keeps
+/// its log in memory within the limits, even while the rest of the group continues.
 #[test]
 fn a_follower_whose_disk_hangs_keeps_to_its_memory_limits() {
     const BYTES: usize = 20_000;

@@ -1,4 +1,4 @@
-//! Tables that exceed the quota (protocol.md §7.20).
+//! Tables that exceed the quota (docs/internals/protocol/upgrades.md#quota).
 
 use bytes::Bytes;
 use hovercraft_core::Mode;
@@ -147,7 +147,8 @@ fn a_burst_of_large_writes_overshoots_by_little() {
     assert_eq!(executed, (1 << 20) / 50_000);
 }
 
-/// The simulator replays only the calls that can change the state, so a refusal must change nothing.
+/// The simulator replays only the calls that can change the state, so a refusal must change
+/// nothing.
 #[test]
 fn a_refused_write_expires_no_idempotency_key() {
     let mut s = cluster(3, |_| {});

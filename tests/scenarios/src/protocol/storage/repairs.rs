@@ -1,4 +1,4 @@
-//! Damage that nodes find at their start (protocol.md §7.5).
+//! Damage that nodes find at their start (docs/internals/protocol/restart.md).
 
 use std::time::Duration;
 
@@ -49,7 +49,8 @@ fn append_alone(world: &mut Cluster, leader: u16) -> LogIndex {
     before + 1
 }
 
-/// §7.5 Without the rule: each node says that it is missing the entries after its own damage.
+/// docs/internals/protocol/restart.md Without the rule: each node says that it is missing the
+/// entries after its own damage.
 #[test]
 fn all_nodes_are_damaged_at_different_entries() {
     // A long entry takes several requests.
@@ -72,8 +73,8 @@ fn all_nodes_are_damaged_at_different_entries() {
 /// The node is killed directly after its acknowledgement, so only the safety marker follows the
 /// entry.
 ///
-/// §7.5 Without the rule: the last batch is damaged, and the node forgets an entry that it has
-/// acknowledged.
+/// docs/internals/protocol/restart.md Without the rule: the last batch is damaged, and the node
+/// forgets an entry that it has acknowledged.
 #[test]
 fn a_damaged_last_entry_is_not_taken_for_an_incomplete_write() {
     let mut config = config_of(1, 3);

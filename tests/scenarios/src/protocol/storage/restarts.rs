@@ -145,7 +145,8 @@ fn a_restarted_follower_of_an_idle_leader_executes_its_log() {
     }
 }
 
-/// §6.1: a node acknowledges in a term only after that term is on disk.
+/// docs/internals/protocol/invariants.md#rafts-guarantees: a node acknowledges in a term only after
+/// that term is on disk.
 ///
 /// Otherwise the node could restart in an earlier term. The leader of that term could replace
 /// entries that the node has acknowledged. The later leader would still count on them, and would
@@ -210,8 +211,9 @@ fn entries_before_a_replaced_part_are_persisted_without_it() {
     assert_eq!(core.node.consensus().persisted(), 3);
 }
 
-/// §5.6: in a group of three, the leader's persisted index and this node's own persisted index make
-/// a majority. So the follower may commit only what it has persisted itself.
+/// docs/internals/protocol/normal-case.md#commit: in a group of three, the leader's persisted index
+/// and this node's own persisted index make a majority. So the follower may commit only what it has
+/// persisted itself.
 #[test]
 fn a_follower_commits_early_only_what_it_has_persisted_itself() {
     let mut core = Core::new(HardState::default(), &[]);
@@ -223,7 +225,7 @@ fn a_follower_commits_early_only_what_it_has_persisted_itself() {
     assert_eq!(core.node.consensus().commit(), 2);
 }
 
-/// §7.5: a restarted node continues with the vote that it had stored.
+/// docs/internals/protocol/restart.md: a restarted node continues with the vote that it had stored.
 #[test]
 fn a_restarted_node_does_not_vote_twice_in_a_term() {
     let vote = Vote { pre: false, transfer: false, last: 9, last_term: 4, commit: 0, commit_term: 0 };

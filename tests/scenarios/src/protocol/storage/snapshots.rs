@@ -1,5 +1,5 @@
-//! Snapshots: taking them, starting from them, and transferring them to other nodes (protocol.md
-//! §7.4).
+//! Snapshots: taking them, starting from them, and transferring them to other nodes
+//! (docs/internals/protocol/snapshots.md#a-node-falls-behind-or-joins).
 
 use std::cell::Cell;
 use std::net::Ipv4Addr;

@@ -1,4 +1,4 @@
-//! Nodes whose data was replaced by an old copy (protocol.md §7.5).
+//! Nodes whose data was replaced by an old copy (docs/internals/protocol/restart.md).
 
 use std::time::Duration;
 
@@ -99,7 +99,7 @@ fn the_write_survives(s: &mut Scenario, forgets: u16, absent: &[u16]) {
     });
 }
 
-/// §7.5 [the cluster is idle between the copy and the next start]
+/// docs/internals/protocol/restart.md [the cluster is idle between the copy and the next start]
 #[test]
 fn a_stale_store_that_lacks_only_a_start_is_noticed() {
     for nodes in sample([3, 5], 1) {
@@ -110,8 +110,8 @@ fn a_stale_store_that_lacks_only_a_start_is_noticed() {
     }
 }
 
-/// §7.5 [the node with a stale store is started several times alone, and so has as many batches as
-/// it had lost]
+/// docs/internals/protocol/restart.md [the node with a stale store is started several times alone,
+/// and so has as many batches as it had lost]
 #[test]
 fn a_stale_store_is_noticed_after_several_starts() {
     let (mut s, forgets, absent) = lose_a_write_after_a_start(OF_STOPPED_FOLLOWER);
@@ -123,7 +123,8 @@ fn a_stale_store_is_noticed_after_several_starts() {
     the_write_survives(&mut s, forgets, &absent);
 }
 
-/// §7.5 [the PeerHello of a stale store is lost, and its vote arrives]
+/// docs/internals/protocol/restart.md [the PeerHello of a stale store is lost, and its vote
+/// arrives]
 #[test]
 fn a_stale_store_is_not_heard_before_its_peer_hello() {
     let (mut s, forgets, absent) = lose_a_write_after_a_start(OF_STOPPED_FOLLOWER);
@@ -131,7 +132,8 @@ fn a_stale_store_is_not_heard_before_its_peer_hello() {
     the_write_survives(&mut s, forgets, &absent);
 }
 
-/// §7.5 [one query is lost, and a node with a stale store votes although its witness runs]
+/// docs/internals/protocol/restart.md [one query is lost, and a node with a stale store votes
+/// although its witness runs]
 #[test]
 fn a_stale_store_is_refused_before_it_votes_although_datagrams_are_lost() {
     let (mut s, forgets, absent) = lose_a_write_after_a_start(OF_STOPPED_FOLLOWER);
@@ -148,7 +150,8 @@ fn a_stale_store_is_refused_before_it_votes_although_datagrams_are_lost() {
     assert!(queries.hits() > 0 && is_outdated(&s, forgets));
 }
 
-/// §7.5 [a follower restarts, and a leader that its log does not name yet ignores it for ever]
+/// docs/internals/protocol/restart.md [a follower restarts, and a leader that its log does not name
+/// yet ignores it for ever]
 #[test]
 fn a_restarted_follower_is_heard_by_a_leader_that_its_log_does_not_name() {
     let mut s = Scenario::cluster(3).with(|config| (config.node.durable, config.spares) = (true, 1)).registers();
@@ -173,7 +176,8 @@ fn a_restarted_follower_is_heard_by_a_leader_that_its_log_does_not_name() {
     s.converge();
 }
 
-/// §3.7 [the lost majority has replaced a claim, and has granted the lock to another client]
+/// docs/internals/protocol/clusters.md#timelines [the lost majority has replaced a claim, and has
+/// granted the lock to another client]
 #[test]
 fn a_node_that_continues_alone_answers_no_uncommitted_entry() {
     let mut s = cluster();
@@ -190,7 +194,8 @@ fn a_node_that_continues_alone_answers_no_uncommitted_entry() {
     assert!(!matches!(outcome, r2p2::client::Outcome::Ok(_)), "{outcome:?}");
 }
 
-/// §3.7 [a read sees an entry that the lost majority has replaced]
+/// docs/internals/protocol/clusters.md#timelines [a read sees an entry that the lost majority has
+/// replaced]
 #[test]
 fn a_node_that_continues_alone_answers_no_read_of_the_old_cluster() {
     let mut s = Scenario::cluster(3).durable().with(|config| config.client.direct_reads = true).registers();
@@ -210,7 +215,8 @@ fn a_node_that_continues_alone_answers_no_read_of_the_old_cluster() {
     }
 }
 
-/// §3.7 [the new cluster orders a request of a session that only the lost entries know]
+/// docs/internals/protocol/clusters.md#timelines [the new cluster orders a request of a session
+/// that only the lost entries know]
 #[test]
 fn a_node_that_continues_alone_orders_no_request_of_the_old_cluster() {
     let mut s = cluster();
@@ -224,7 +230,8 @@ fn a_node_that_continues_alone_orders_no_request_of_the_old_cluster() {
     assert!(s.node(leader).unwrap().unordered().is_empty());
 }
 
-/// §3.7 [an entry names a lost node as its replier, and that node joins again]
+/// docs/internals/protocol/clusters.md#timelines [an entry names a lost node as its replier, and
+/// that node joins again]
 #[test]
 fn a_node_that_joins_a_survivor_answers_no_uncommitted_entry() {
     let mut s = cluster();
@@ -249,7 +256,8 @@ fn a_node_that_joins_a_survivor_answers_no_uncommitted_entry() {
     }
 }
 
-/// §7.5 [the copy is older than the leader's process, so the node never hears a leader]
+/// docs/internals/protocol/restart.md [the copy is older than the leader's process, so the node
+/// never hears a leader]
 #[test]
 fn a_stale_store_hears_members_that_have_restarted_since() {
     let mut s = cluster();
@@ -314,7 +322,8 @@ fn a_node_with_a_stale_store_elects_no_leader() {
     assert_eq!(s.get(1), 2);
 }
 
-/// §7.5 [late votes elect the second process in the term of the first]: both have the same boot id.
+/// docs/internals/protocol/restart.md [late votes elect the second process in the term of the
+/// first]: both have the same boot id.
 #[test]
 fn a_node_with_a_stale_store_inherits_no_votes() {
     let mut s = cluster();

@@ -1,4 +1,5 @@
-//! Nodes that lose their tables, or run out of disk space (protocol.md §7.18, §7.19).
+//! Nodes that lose their tables, or run out of disk space
+//! (docs/internals/protocol/snapshots.md#tables, docs/internals/protocol/snapshots.md#disk-space).
 
 use bytes::Bytes;
 use hovercraft_core::node::StopReason;
@@ -62,7 +63,8 @@ fn write(world: &mut World, count: usize) {
     }
 }
 
-/// Lets the scrub of each of these nodes find its tables damaged, so that it starts again without them.
+/// Lets the scrub of each of these nodes find its tables damaged, so that it starts again without
+/// them.
 fn lose_tables(world: &mut World, ids: &[u16]) {
     ids.iter().for_each(|id| assert!(world.host_mut(*id).volume_mut().damage_snapshot(0)));
     let is_lost = |world: &World, id: &u16| world.node(*id).is_some_and(|node| node.damaged_at().is_some());

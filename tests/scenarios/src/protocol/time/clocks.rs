@@ -39,7 +39,8 @@ fn log_time(world: &Cluster, id: u16) -> Duration {
     log.get(log.last()).unwrap().entry.time.since(r2p2::Instant::ZERO)
 }
 
-/// §3.3 [a new leader whose clock is one hour ahead expires all sessions]
+/// docs/internals/protocol/sessions.md [a new leader whose clock is one hour ahead expires all
+/// sessions]
 ///
 /// 1. The clocks of both followers jump one hour ahead.
 /// 2. The leader is killed, and one of the followers leads next.

@@ -1,5 +1,6 @@
-//! Promises about time and tokens that outlive restarts, wrong clocks and lost data (protocol.md
-//! §3.3, §3.6, §3.7).
+//! Promises about time and tokens that outlive restarts, wrong clocks and lost data
+//! (docs/internals/protocol/sessions.md, docs/internals/protocol/clusters.md#time-of-day,
+//! docs/internals/protocol/clusters.md#timelines).
 
 use std::time::Duration;
 
@@ -80,7 +81,8 @@ fn recover(world: &mut Office) {
     world.run_for(100 * MS);
 }
 
-/// §3.3 [an idle cluster restarts, and a timer loses all the time since the last entry]
+/// docs/internals/protocol/sessions.md [an idle cluster restarts, and a timer loses all the time
+/// since the last entry]
 #[test]
 fn idle_time_before_a_restart_counts_for_timers() {
     let mut world = started(1, 0);
@@ -127,8 +129,8 @@ fn a_long_jump_of_all_clocks_is_refused_also_by_the_next_leader() {
     }
 }
 
-/// §3.6 Without the rule: two of three nodes restart one after the other while the clocks are
-/// wrong, and their time wins.
+/// docs/internals/protocol/clusters.md#time-of-day Without the rule: two of three nodes restart one
+/// after the other while the clocks are wrong, and their time wins.
 #[test]
 fn one_node_that_has_seen_a_jump_outweighs_restarted_ones() {
     for witness in 1..=3 {
@@ -144,7 +146,8 @@ fn one_node_that_has_seen_a_jump_outweighs_restarted_ones() {
     }
 }
 
-/// §3.6 Without the rule: a node starts while the clocks are wrong, and keeps that time forever.
+/// docs/internals/protocol/clusters.md#time-of-day Without the rule: a node starts while the clocks
+/// are wrong, and keeps that time forever.
 #[test]
 fn a_node_that_has_started_with_a_wrong_clock_accepts_its_repair() {
     let mut world = started(5, 0);
@@ -181,8 +184,8 @@ fn time_during_which_the_cluster_was_down_needs_no_confirmation() {
     assert_eq!(refusing(&world), 0);
 }
 
-/// §3.6 Without the rule: all nodes once started with clocks a year ahead, and the agreed time stands still
-/// once the clocks are corrected.
+/// docs/internals/protocol/clusters.md#time-of-day Without the rule: all nodes once started with
+/// clocks a year ahead, and the agreed time stands still once the clocks are corrected.
 #[test]
 fn a_wrong_time_that_got_in_runs_on_until_an_operator_takes_it_back() {
     let mut world = started(8, YEAR_S);
@@ -212,7 +215,8 @@ fn a_new_timeline_has_greater_tokens_than_a_lost_end_can_have() {
     assert!(empty > recovered && empty < 1 << 53, "{empty} after {recovered}");
 }
 
-/// §3.7 Without the rule: the time is set back, and the next recovery repeats lost tokens.
+/// docs/internals/protocol/clusters.md#timelines Without the rule: the time is set back, and the
+/// next recovery repeats lost tokens.
 #[test]
 fn tokens_of_a_wrong_time_still_rise_after_it_was_taken_back() {
     let mut world = started(11, YEAR_S);

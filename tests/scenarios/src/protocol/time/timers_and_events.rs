@@ -66,7 +66,8 @@ fn ten_thousand_timers_that_are_due_together_need_one_entry() {
     assert_eq!((last_index(&world), desk(&world).crowd), (before + 1, 10_000));
 }
 
-/// §3.3 [a lease of 1 s that was idle for 800 ms lasts 1 s more after the leader's death]
+/// docs/internals/protocol/sessions.md [a lease of 1 s that was idle for 800 ms lasts 1 s more
+/// after the leader's death]
 #[test]
 fn a_lease_keeps_its_end_when_the_leader_dies_after_an_idle_time() {
     let mut world = office(4, |_| ());
@@ -215,8 +216,8 @@ fn the_time_of_day_never_goes_back() {
     assert!(third > second && right.since(third) > 1800 * MS, "{third:?} at {right:?}");
 }
 
-/// §3.6 Without the rule: log time stands still for seconds without a leader, and the next request
-/// sees a time of day that is behind by as much.
+/// docs/internals/protocol/clusters.md#time-of-day Without the rule: log time stands still for
+/// seconds without a leader, and the next request sees a time of day that is behind by as much.
 #[test]
 fn the_time_of_day_is_right_after_a_long_time_without_a_leader() {
     let mut world = office(12, |_| ());

@@ -1,5 +1,5 @@
 //! The conditions for a change of the version, how an operator holds and releases it, and how the
-//! members leave the previous version behind (protocol.md §7.11).
+//! members leave the previous version behind (docs/internals/protocol/upgrades.md#rolling-upgrade).
 
 use std::marker::PhantomData;
 use std::time::Duration;
@@ -241,8 +241,8 @@ pub(super) fn awaited_node(seed: u64) {
     cluster.assert_reaches(2);
 }
 
-/// §7.11 Without the rule: the last node with the old build restarts in memory mode. For a moment
-/// it is no member, and the version changes without it.
+/// docs/internals/protocol/upgrades.md#rolling-upgrade Without the rule: the last node with the old
+/// build restarts in memory mode. For a moment it is no member, and the version changes without it.
 #[test]
 fn the_change_waits_for_a_node_that_joins_again() {
     (0..2).for_each(awaited_node);

@@ -1,4 +1,4 @@
-//! Rolling upgrades (protocol.md §7.11).
+//! Rolling upgrades (docs/internals/protocol/upgrades.md#rolling-upgrade).
 //!
 //! The nodes get a new program one by one. Its service answers some requests differently. The group
 //! must switch to the new behaviour at one log entry, when every member supports it.

@@ -1,4 +1,5 @@
-//! Three versions of a service with a large table. The second and the third each add a field to its rows.
+//! Three versions of a service with a large table. The second and the third each add a field to its
+//! rows.
 
 use hovercraft::{Class, Context, QueryContext, Service, Table};
 use serde::de::DeserializeOwned;
@@ -39,7 +40,8 @@ pub(super) struct Second {
     text: [[u8; 32]; 2],
 }
 
-/// Has dropped the default and the alias of the second version, although rows of the first are left.
+/// Has dropped the default and the alias of the second version, although rows of the first are
+/// left.
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct Third {
     limit: u64,

@@ -1,4 +1,5 @@
-//! Numbers that identify the requests that have no sequence number in a session (protocol.md §3.5).
+//! Numbers that identify the requests that have no sequence number in a session
+//! (docs/internals/protocol/keys.md).
 
 use crate::wire::Session;
 

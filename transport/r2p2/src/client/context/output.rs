@@ -54,16 +54,16 @@ impl Output {
             return self.send(to.target, packet);
         }
         self.send(to.target, packet.clone());
-        // Each copy has its own memory, so it is sealed on its own. Otherwise a node would ignore it
-        // as a copy of the packet to all nodes.
+        // Each copy has its own memory, so it is sealed on its own. Otherwise a node would ignore
+        // it as a copy of the packet to all nodes.
         for node in to.copies.iter().chain(&to.in_turn) {
             self.send(Target::Address(*node), Bytes::copy_from_slice(&packet));
         }
     }
 
-    /// Paces the queued packets after the first `skipped` evenly over the time from `now` to `now +
-    /// over`. They are one transmission of the request `id`, with each packet queued once for every
-    /// destination in `to`.
+    /// Paces the queued packets after the first `skipped` evenly over the time from `now` to
+    /// `now + over`. They are one transmission of the request `id`, with each packet queued once
+    /// for every destination in `to`.
     pub(crate) fn pace(&mut self, now: Instant, id: RequestId, to: &Destinations<'_>, skipped: usize, over: Duration) {
         let (packets, each) =
             (self.transmits.drain(skipped..), 1 + to.copies.len() + usize::from(to.in_turn.is_some()));

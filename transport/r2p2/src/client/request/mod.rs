@@ -262,8 +262,8 @@ impl Request {
         }
     }
 
-    /// Removes the operation at position `at`. The caller must then call `settle`
-    /// to update the request's accounting.
+    /// Removes the operation at position `at`. The caller must then call `settle` to update the
+    /// request's accounting.
     #[inline]
     pub(crate) fn take(&mut self, at: usize) -> Option<Operation> {
         if at == 0 { self.operations.pop_front() } else { self.operations.remove(at) }

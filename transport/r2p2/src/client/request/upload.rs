@@ -1,5 +1,5 @@
-//! Selective retransmission of the packets of a multi-packet request that servers lack (protocol.md
-//! §3.2).
+//! Selective retransmission of the packets of a multi-packet request that servers lack
+//! (docs/internals/protocol/wire.md#multi-packet-messages).
 //!
 //! A client never retransmits a long request blindly, because the first transmission may still be
 //! in the queue of a link. After a timeout it sends an *inquiry*. Each server answers with an ACK

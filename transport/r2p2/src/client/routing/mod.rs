@@ -31,11 +31,12 @@ const LOADED_FOR: Duration = Duration::from_secs(1);
 /// a busy leader, because reads on followers wait for the leader too.
 const LOAD_WEIGHT: u32 = 16;
 
-/// Number of consecutive timeouts after which single reads go through the log for [`SPARED_FOR`]. One
-/// timeout is not enough, because the read may only have waited for a slow write.
+/// Number of consecutive timeouts after which single reads go through the log for [`SPARED_FOR`].
+/// One timeout is not enough, because the read may only have waited for a slow write.
 const GROUP_READ_TIMEOUTS_MAX: u32 = 3;
 
-/// How the client sends a read that needs no log entry (protocol.md §5.8).
+/// How the client sends a read that needs no log entry
+/// (docs/internals/protocol/normal-case.md#direct-reads).
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum DirectRead {
     /// To one node, which spreads the load.
@@ -56,8 +57,8 @@ pub(crate) struct Routing {
     loaded_until: Instant,
     /// Consecutive timeouts of reads on [`Path::AnyReader`].
     group_read_timeouts: u32,
-    /// Until then that path is avoided. Only a durable leader takes such reads, and it may not hear this
-    /// client.
+    /// Until then that path is avoided. Only a durable leader takes such reads, and it may not hear
+    /// this client.
     logs_single_reads_until: Instant,
 }
 

@@ -1,5 +1,6 @@
-//! Finds out which nodes multicast reaches, and keeps the way open for replies (protocol.md §7.15,
-//! §7.16).
+//! Finds out which nodes multicast reaches, and keeps the way open for replies
+//! (docs/internals/protocol/networks.md#networks-without-multicast,
+//! docs/internals/protocol/networks.md#clients-behind-nat).
 //!
 //! A *probe* is an admin request that belongs to no operation, so no operation waits for it. A node
 //! that answers a probe to the group receives multicast. Every other node gets a copy of each
@@ -209,8 +210,8 @@ impl Paths {
     }
 }
 
-/// Sends a probe (an admin request that tests a path) to `target`, and returns its header
-/// fields. `None` if it could not be sent.
+/// Sends a probe (an admin request that tests a path) to `target`, and returns its header fields.
+/// `None` if it could not be sent.
 fn send_probe(target: Target, spare_rid: impl FnOnce() -> Option<u16>, cx: &mut Context) -> Option<MessageHead> {
     let request = &cx.config.probing.as_ref()?.request;
     // Nodes of other clusters may receive the same multicast address.

@@ -1,4 +1,5 @@
-//! Decides which operations share a request, which is then called a bundle (protocol.md §3.8).
+//! Decides which operations share a request, which is then called a bundle
+//! (docs/internals/protocol/bundles.md).
 //!
 //! The client appends each short operation to the *open* request of its class (read or write). That
 //! request takes operations until it is full, or until the caller asks for packets to send.
@@ -186,9 +187,9 @@ impl Bundles {
         request.operations().len() > 1 && request.attempts() > 1 && request.timeouts() >= timeouts()
     }
 
-    /// Records that a reply packet has answered `answered` operations of `request`. If the
-    /// request batches several operations, its first reply adjusts how many operations later
-    /// requests may batch.
+    /// Records that a reply packet has answered `answered` operations of `request`. If the request
+    /// batches several operations, its first reply adjusts how many operations later requests may
+    /// batch.
     #[inline]
     pub(super) fn note_answered(&mut self, request: &mut Request, answered: usize) {
         if request.operations().len() > 1 && !request.was_answered() {

@@ -1,5 +1,5 @@
-//! Incomplete responses, and the pulls with which the client requests their packets (protocol.md
-//! §3.2).
+//! Incomplete responses, and the pulls with which the client requests their packets
+//! (docs/internals/protocol/wire.md#multi-packet-messages).
 //!
 //! A *download* tracks one response to an operation. It asks for the missing packets in *passes*
 //! from the first to the last. So all missing packets before its cursor are in flight or lost, and

@@ -69,7 +69,8 @@ pub(crate) struct Sender {
     rtt: RttEstimator,
     /// Minimum time before the first retransmission of an admin request.
     admin_wait: Duration,
-    /// Time of the latest reply or DROP. Admin requests do not count, and a new cluster id resets it.
+    /// Time of the latest reply or DROP. Admin requests do not count, and a new cluster id resets
+    /// it.
     heard: Instant,
     /// The last time that the client sent a request while none was in flight.
     waits_since: Instant,
@@ -380,13 +381,13 @@ impl Sender {
     /// packets, or asks the server which packets are missing. Defers that if the congestion windows
     /// are overfull, or if retransmitting the oldest request suffices to detect a loss.
     fn handle_missing_reply(&mut self, now: Instant, id: RequestId, sessions: &Sessions, cx: &mut Context) {
-        // One stall of a process times out all requests at once. The copy of the oldest one finds out
-        // whether any is lost.
+        // One stall of a process times out all requests at once. The copy of the oldest one finds
+        // out whether any is lost.
         let is_probed = self.requests.is_probed_by_oldest(id);
         let Some(request) = self.requests.find(id) else { return };
         // As in TCP's RACK, only the reply to a later operation shows a loss. Failure that this
-        // prevents: each operation in a long queue is retransmitted seven times, and keep-alives expire
-        // behind the copies.
+        // prevents: each operation in a long queue is retransmitted seven times, and keep-alives
+        // expire behind the copies.
         let is_overtaken = self.requests.is_overtaken((request.last_sent(), id));
         let session = sessions.table.extension(request.role(), &cx.config);
         let is_oldest = session.is_none_or(|session| session.seq == session.first_unacked);
@@ -525,8 +526,8 @@ impl Sender {
             let sample =
                 Sample { from, sent: request.left(), arrived, timing, operations, len, was_retransmitted, copies };
             self.congestion.answered(now, request.claim(), sample, &mut cx.rng);
-            // Failure that this prevents: the oldest operation is retransmitted and then answered, and
-            // all that wait behind it look overtaken.
+            // Failure that this prevents: the oldest operation is retransmitted and then answered,
+            // and all that wait behind it look overtaken.
             let copy = if was_retransmitted && is_earlier_copy { request.first_sent() } else { request.last_sent() };
             answered = Some((copy, id));
         }
@@ -574,7 +575,8 @@ impl Sender {
 
     /// Handles a DROP, with which a server refuses a request for now.
     pub(crate) fn handle_drop(&mut self, now: Instant, header: &Header, sessions: &mut Sessions, cx: &mut Context) {
-        // A DROP that names the first operation may be about the whole bundle, which then waits as one.
+        // A DROP that names the first operation may be about the whole bundle, which then waits as
+        // one.
         let id =
             self.addressee(header, &cx.config).map(|(id, at)| if at == 0 { id } else { self.requests.detach(id, at) });
         let found = id.and_then(|id| Some((id, self.requests.find_mut(id)?)));

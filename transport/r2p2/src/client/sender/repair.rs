@@ -1,4 +1,5 @@
-//! Decides when the client retransmits the packets that an ACK lists as missing (protocol.md §3.2).
+//! Decides when the client retransmits the packets that an ACK lists as missing
+//! (docs/internals/protocol/wire.md#multi-packet-messages).
 
 use std::time::Duration;
 

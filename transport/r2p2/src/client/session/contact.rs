@@ -1,4 +1,4 @@
-//! Detects that the servers no longer confirm a session (protocol.md §5).
+//! Detects that the servers no longer confirm a session (docs/internals/protocol/normal-case.md).
 //!
 //! A client that only waits for messages cannot distinguish a quiet service from an unreachable
 //! one. The servers cannot inform it, because their notification would be lost too.

@@ -1,5 +1,5 @@
-//! Decides when a client tells the leader which of the service's messages it lacks (protocol.md
-//! §5.10).
+//! Decides when a client tells the leader which of the service's messages it lacks
+//! (docs/internals/protocol/services.md#events).
 //!
 //! A SACK (selective acknowledgement) is one datagram without a reply. A client sends at most one
 //! in a millisecond, and none while its messages arrive without gaps.

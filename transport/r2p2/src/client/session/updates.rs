@@ -1,5 +1,6 @@
 //! Requests about the session itself: keep-alives, acknowledgements of the service's messages, and
-//! the end of the session (protocol.md §5.10, §5.11).
+//! the end of the session (docs/internals/protocol/services.md#events,
+//! docs/internals/protocol/services.md#session-updates).
 //!
 //! All three are *updates*, requests with seq 0. One update is in flight at a time, and it carries
 //! everything that is due. SACKs for the service's messages travel beside the updates.
@@ -39,7 +40,8 @@ pub(crate) enum Fate {
 /// messages, and the end of the session. It also queues the session's events for the application.
 #[derive(Debug)]
 pub(crate) struct SessionUpdates {
-    /// Expiry time that the client has chosen for its sessions. Without one it sends no keep-alives.
+    /// Expiry time that the client has chosen for its sessions. Without one it sends no
+    /// keep-alives.
     expiry: Option<Duration>,
     inbox: Inbox,
     sacks: Sacks,

@@ -78,8 +78,9 @@ proptest! {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(prerequisites::sample_size(200, 32)))]
 
-    /// The client's part of protocol.md §6.8 and §6.9. Each operation ends once: with the reply of
-    /// its only execution, or as unknown. No state remains afterwards.
+    /// The client's part of docs/internals/protocol/invariants.md#at-most-once and
+    /// docs/internals/protocol/invariants.md#consistent-replies. Each operation ends once: with the
+    /// reply of its only execution, or as unknown. No state remains afterwards.
     #[test]
     fn every_operation_ends_once_on_a_faulty_network(
         seed: u64,

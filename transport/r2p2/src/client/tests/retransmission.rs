@@ -18,8 +18,8 @@ fn a_copy_keeps_rid_and_seq_but_updates_first_unacked() {
     assert_eq!(world.done().last().unwrap().attempts, 2);
 }
 
-/// Sends four requests, and lets their first timeouts pass. Returns the first copies, and the seqs of
-/// the retransmissions.
+/// Sends four requests, and lets their first timeouts pass. Returns the first copies, and the seqs
+/// of the retransmissions.
 fn stall(world: &mut World) -> (Vec<Sent>, Vec<u64>) {
     (0..4).for_each(|_| _ = world.submit("a"));
     let flight = world.sent();

@@ -90,7 +90,8 @@ fn a_first_packet_allocates_only_its_own_body() {
     assert_eq!(world.0.held_bytes(), SLOT_COST + 1);
 }
 
-/// The key has source, rid, session, seq and entry index, never the rid alone (protocol.md §3.2).
+/// The key has source, rid, session, seq and entry index, never the rid alone
+/// (docs/internals/protocol/wire.md#multi-packet-messages).
 #[test]
 fn packets_of_different_messages_do_not_mix() {
     let here = PEER;

@@ -16,10 +16,10 @@ use crate::reports::{UPGRADE_FAILED, version};
 
 /// Show, hold or release the change of the service's version; check a new program.
 ///
-/// The version changes by itself, at one log entry, when all members run the same newer program.
-/// So does the format of HovercRaft's messages and files. Until then each node can go back to the
-/// old program. Without a subcommand, this shows the version in force, the program of each member,
-/// and what the change waits for.
+/// The version changes by itself, at one log entry, when all members run the same newer program. So
+/// does the format of HovercRaft's messages and files. Until then each node can go back to the old
+/// program. Without a subcommand, this shows the version in force, the program of each member, and
+/// what the change waits for.
 #[derive(clap::Args, Debug)]
 #[command(args_conflicts_with_subcommands = true)]
 #[command(after_help = "Exit code 1 if no node answers, or there is no leader.\n\n\

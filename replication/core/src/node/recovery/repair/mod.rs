@@ -1,15 +1,15 @@
-//! Repair of damage that a node finds at its start (protocol.md §7.5), after "Protocol-Aware
-//! Recovery for Consensus-Based Storage" (FAST 2018).
+//! Repair of damage that a node finds at its start (docs/internals/protocol/restart.md), after
+//! "Protocol-Aware Recovery for Consensus-Based Storage" (FAST 2018).
 //!
 //! # Contract
 //! The storage knows the term of every entry, also of one that it cannot read. Index and term
-//! identify an entry in every log. So any member that has the entry can replace it, and no leader is
-//! needed.
+//! identify an entry in every log. So any member that has the entry can replace it, and no leader
+//! is needed.
 //!
-//! [`Repair`] exists from the start of a damaged node until its log is complete. It restores the log
-//! in order, from the journal where that is readable and otherwise from the members. Meanwhile the
-//! node takes no step of Raft and executes nothing. It only introduces itself, and serves what it
-//! has ([`RepairSource`]).
+//! [`Repair`] exists from the start of a damaged node until its log is complete. It restores the
+//! log in order, from the journal where that is readable and otherwise from the members. Meanwhile
+//! the node takes no step of Raft and executes nothing. It only introduces itself, and serves what
+//! it has ([`RepairSource`]).
 //!
 //! | the members answer | the node |
 //! |---|---|
@@ -245,14 +245,14 @@ impl Repair {
     /// Stops asking other members for the damaged entry, because an operator lets this node
     /// continue alone.
     ///
-    /// Nothing is stored yet. The entry with which the node continues alone replaces the damaged one
-    /// and all later ones in a single batch, so a crash cannot leave a voter of the old cluster that
-    /// has forgotten acknowledged entries.
+    /// Nothing is stored yet. The entry with which the node continues alone replaces the damaged
+    /// one and all later ones in a single batch, so a crash cannot leave a voter of the old cluster
+    /// that has forgotten acknowledged entries.
     ///
     /// # Errors
-    /// `CommandError::Damaged` if the snapshot or the tables are lost, or if the intact entries do not
-    /// make this node a member. `CommandError::Reading` if the node is still reading its WAL, which
-    /// may have more intact entries.
+    /// `CommandError::Damaged` if the snapshot or the tables are lost, or if the intact entries do
+    /// not make this node a member. `CommandError::Reading` if the node is still reading its WAL,
+    /// which may have more intact entries.
     pub(crate) fn give_up(&mut self) -> Result<(), CommandError> {
         let is_member = self.restoration.log().membership().get(self.config.me).is_some();
         match self.restoration.needed() {

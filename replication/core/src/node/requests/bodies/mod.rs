@@ -1,4 +1,6 @@
-//! The bodies of requests on their way into the log (protocol.md §5.2, §7.1).
+//! The bodies of requests on their way into the log
+//! (docs/internals/protocol/normal-case.md#unordered-set,
+//! docs/internals/protocol/loss.md#missing-body).
 //!
 //! The log orders only metadata. A body arrives by multicast, waits in the unordered set, and moves
 //! into the log with its entry. If multicast has lost it, this part fetches it from another member.
@@ -144,7 +146,7 @@ impl Bodies {
     }
 
     /// Remembers the client address in `head`, a request to open a session, so that the reply
-    /// reaches the client even behind NAT (§7.16).
+    /// reaches the client even behind NAT (docs/internals/protocol/networks.md#clients-behind-nat).
     pub(crate) fn note_opening(&mut self, head: RequestHead) {
         self.return_paths.note_opening(head);
     }
@@ -306,7 +308,7 @@ impl Bodies {
 
     /// Returns the source address from which this node received the request of the committed entry
     /// at `index`. `None` unless it differs from the address in the entry, as it can behind NAT
-    /// (§7.16).
+    /// (docs/internals/protocol/networks.md#clients-behind-nat).
     pub(crate) fn take_return_path(&mut self, index: LogIndex, request: &RequestHead) -> Option<Address> {
         self.return_paths.take(index, request)
     }

@@ -1,4 +1,5 @@
-//! Sends replies to the address from which this node received the request (protocol.md §7.16).
+//! Sends replies to the address from which this node received the request
+//! (docs/internals/protocol/networks.md#clients-behind-nat).
 //!
 //! An entry states the client's address as the leader has seen it. A symmetric NAT shows each node
 //! a different port, and passes only that node's replies to it. So the replying node prefers the

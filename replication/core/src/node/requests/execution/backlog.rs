@@ -1,4 +1,5 @@
-//! Decides which requests are marked, so that their clients slow down (protocol.md §9).
+//! Decides which requests are marked, so that their clients slow down
+//! (docs/internals/protocol/flow-control.md).
 //!
 //! A request waits in three places: in its socket, in the leader's queue, and behind the work that
 //! the applier has. The last wait lies in the future when the request is marked, so the wait of the
@@ -131,8 +132,8 @@ impl Backlog {
 
     /// Records that the applier was given a batch of entries, followed by `reads` direct reads.
     ///
-    /// `answered` is the last unapplied entry that this node must answer. A batch without a new such
-    /// entry and without reads is not measured, because its execution may be deferred.
+    /// `answered` is the last unapplied entry that this node must answer. A batch without a new
+    /// such entry and without reads is not measured, because its execution may be deferred.
     #[inline]
     pub(super) fn end_round(&mut self, now: Instant, answered: Option<LogIndex>, reads: u64) {
         self.requests += reads;
@@ -167,8 +168,8 @@ impl Backlog {
         self.reads.saturating_sub(self.reads_done)
     }
 
-    /// Removes the batches up to the last one that is complete once the applier has `reached` this work,
-    /// and updates the pace.
+    /// Removes the batches up to the last one that is complete once the applier has `reached` this
+    /// work, and updates the pace.
     #[inline]
     fn remove_complete(&mut self, now: Instant, reached: End) {
         let mut complete = 0;
@@ -233,7 +234,8 @@ impl Backlog {
     /// short wait then does not show that the queue has drained.
     #[inline]
     pub(crate) fn mark(&mut self, now: Instant, request: &RequestHead, queued: Instant, has_passed: bool) -> Mark {
-        // As in CoDel, a queue that has been empty does not stand, even if no request has met it so.
+        // As in CoDel, a queue that has been empty does not stand, even if no request has met it
+        // so.
         if std::mem::take(&mut self.has_caught_up) && now.since(queued) <= TARGET_DELAY && !has_passed {
             self.queue = StandingQueue::default();
         }

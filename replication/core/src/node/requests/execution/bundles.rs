@@ -1,5 +1,5 @@
 //! Counts the operations in the bundles (entries with several operations) that the applier has yet
-//! to execute (protocol.md §3.8).
+//! to execute (docs/internals/protocol/bundles.md).
 
 use std::collections::VecDeque;
 

@@ -1,11 +1,12 @@
-//! Replicas check each other, because services have bugs too (protocol.md §7.13).
+//! Replicas check each other, because services have bugs too
+//! (docs/internals/protocol/divergence.md#replicas-that-differ).
 //!
 //! The log decides after which entries the applier hashes its state, so all replicas do that at the
 //! same indices. Each node sends its newest hash to the others, and judges only itself.
 //!
 //! A node whose hash differs from that of a quorum has *diverged*. No byte of its state leaves it
-//! from then on: no reply, no message to a client, no snapshot. Its log is still right, so it
-//! votes and acknowledges as before. The snapshot of another member ends this.
+//! from then on: no reply, no message to a client, no snapshot. Its log is still right, so it votes
+//! and acknowledges as before. The snapshot of another member ends this.
 //!
 //! If the quorum runs another program, the diverged replica may have the last right state. Its
 //! repair is then *held* until an operator decides, or until a quorum runs its program.
@@ -143,8 +144,8 @@ impl Divergence {
         self.defers
     }
 
-    /// The index at which the replicas last agreed again after a dispute or an accepted state, or 0. A
-    /// replay from an earlier state may not reproduce the one that they chose.
+    /// The index at which the replicas last agreed again after a dispute or an accepted state,
+    /// or 0. A replay from an earlier state may not reproduce the one that they chose.
     pub(crate) fn settled_at(&self) -> LogIndex {
         self.settled_at
     }

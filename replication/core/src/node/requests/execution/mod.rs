@@ -1,10 +1,13 @@
-//! Hands committed entries to the applier, and knows how far it has come (protocol.md §5.7).
+//! Hands committed entries to the applier, and knows how far it has come
+//! (docs/internals/protocol/normal-case.md#apply-and-reply).
 //!
-//! This part also decides when the applier gets nothing: after its service has panicked (§7.9), and
-//! while its state differs from that of the majority (§7.13). Both end with a snapshot, so several
-//! methods take `kept`, the snapshots in the snapshot store by index.
+//! This part also decides when the applier gets nothing: after its service has panicked
+//! (docs/internals/protocol/divergence.md#panics), and while its state differs from that of the
+//! majority (docs/internals/protocol/divergence.md#replicas-that-differ). Both end with a snapshot,
+//! so several methods take `kept`, the snapshots in the snapshot store by index.
 //!
-//! After a restart the state is unverified until the replay has given the stored hashes (§7.13).
+//! After a restart the state is unverified until the replay has given the stored hashes
+//! (docs/internals/protocol/divergence.md#replicas-that-differ).
 
 mod backlog;
 mod bundles;
@@ -221,8 +224,8 @@ impl Execution {
         self.replay.next().is_none()
     }
 
-    /// Checks whether a local read may see the state after the dispatched entries (protocol.md
-    /// §5.13).
+    /// Checks whether a local read may see the state after the dispatched entries
+    /// (docs/internals/protocol/services.md#local-reads).
     pub(crate) fn check_readable(&self, log: &Log, cluster: ClusterId) -> Result<(), Unavailable> {
         if self.config.mode == Mode::Unreplicated {
             return Ok(());
@@ -237,10 +240,12 @@ impl Execution {
             return Err(Unavailable::Restoring);
         }
 
-        // Earlier reads may have seen any entry that was stored before the start, or dispatched before
-        // a reset. A node that has lost its log learns from the leader how far they may have come.
+        // Earlier reads may have seen any entry that was stored before the start, or dispatched
+        // before a reset. A node that has lost its log learns from the leader how far they may have
+        // come.
         let is_current = self.dispatched >= self.restored.max(self.reached) && self.up_to_date_at().is_some();
-        // Before its first settings, the state has no active version or is that of a replaced cluster.
+        // Before its first settings, the state has no active version or is that of a replaced
+        // cluster.
         let is_of_cluster = cluster.is_complete() && log.settings_at(self.dispatched).cluster == cluster;
         if is_current && is_of_cluster { Ok(()) } else { Err(Unavailable::CatchingUp) }
     }
@@ -386,12 +391,14 @@ impl Execution {
             if index < log.first() && self.from_journal.1 >= self.config.limits.window_bytes_max {
                 return;
             }
-            // A recovery has kept this entry, but the lost majority may have replaced it, and granted
-            // the same lock to another client. So no node answers it, also none that joins later.
+            // A recovery has kept this entry, but the lost majority may have replaced it, and
+            // granted the same lock to another client. So no node answers it, also none that joins
+            // later.
             let is_inherited = !log.settings_at(index).cluster.agrees_with(cx.out.cluster());
             let is_mine = record.entry.replier == self.config.me.node();
-            // An entry names its replier by node id, but only voters are chosen. If this incarnation was
-            // none yet, its predecessor has answered, and the client may have reused the request id.
+            // An entry names its replier by node id, but only voters are chosen. If this
+            // incarnation was none yet, its predecessor has answered, and the client may have
+            // reused the request id.
             let is_of_predecessor = is_mine && !log.membership_at(index).is_voter(self.config.me);
             let replayed = index <= self.restored
                 || is_inherited && !mutated!(RecoveredTailAnswered)
@@ -906,7 +913,8 @@ mod tests {
         }
     }
 
-    /// A follower of build 0 whose hash of entry 1 differs from that of a quorum which runs `build`.
+    /// A follower of build 0 whose hash of entry 1 differs from that of a quorum which runs
+    /// `build`.
     fn diverged_from(build: u64) -> Parts {
         let mut parts = Parts::following(|_| {});
         parts.extend(blanks(1));

@@ -1,5 +1,5 @@
 //! Deduplicates the reads of sessions that wait for the applier of an unreplicated node
-//! (protocol.md §7.8).
+//! (docs/internals/protocol/loss.md#retransmission).
 //!
 //! A session remembers only writes, and the node has no log in which it could find a read. Without
 //! this table it would execute every retransmission, and a queue of reads would keep multiplying.

@@ -1,5 +1,6 @@
 //! A restarted node compares the replay of its log with the hashes that a quorum confirmed before
-//! (protocol.md §7.13). That finds a changed program also if all nodes get it at once.
+//! (docs/internals/protocol/divergence.md#replicas-that-differ). That finds a changed program also
+//! if all nodes get it at once.
 //!
 //! The applier gets the entries up to the next stored hash, and no further ones until its own hash
 //! has come. All these entries are from before the restart, so the applier answers none of them.

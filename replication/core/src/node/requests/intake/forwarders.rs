@@ -1,6 +1,6 @@
-//! Reports to gateways and routers (protocol.md §9): the members of the group, whether this node is
-//! a worker, and the requests that it has refused or answered without executing them. The applier
-//! reports the requests that it executes.
+//! Reports to gateways and routers (docs/internals/protocol/flow-control.md): the members of the
+//! group, whether this node is a worker, and the requests that it has refused or answered without
+//! executing them. The applier reports the requests that it executes.
 
 use std::time::Duration;
 

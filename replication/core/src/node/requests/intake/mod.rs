@@ -1,6 +1,7 @@
-//! The node's side towards clients (protocol.md §5.2, §7.8): it puts requests together, checks
-//! them, and gives the replies that need no execution. It also reports to gateways and routers
-//! (§9).
+//! The node's side towards clients (docs/internals/protocol/normal-case.md#unordered-set,
+//! docs/internals/protocol/loss.md#retransmission): it puts requests together, checks them, and
+//! gives the replies that need no execution. It also reports to gateways and routers
+//! (docs/internals/protocol/flow-control.md).
 
 mod forwarders;
 mod quota;
@@ -56,7 +57,7 @@ pub(crate) struct Intake {
 }
 
 /// Distinguishes real queueing in a socket from a delay that arose because the reading thread
-/// waited for a processor (§9).
+/// waited for a processor (docs/internals/protocol/flow-control.md).
 #[derive(Clone, Copy, Debug)]
 struct SocketQueue {
     /// Time at which the latest datagram was read.
@@ -119,9 +120,9 @@ pub(crate) enum Incoming {
     /// alone.
     Request(Via, ClientRequest),
     /// A read that this node answers from its local state, without creating a log entry for the
-    /// read (§5.8).
+    /// read (docs/internals/protocol/normal-case.md#direct-reads).
     DirectRead(ClientRequest),
-    /// A keep-alive or the end of a session (§5.9).
+    /// A keep-alive or the end of a session (docs/internals/protocol/services.md#timers).
     SessionUpdate { via: Via, head: RequestHead, body: Bytes },
     /// The first packet of a multi-packet request from a client without a session. The client waits
     /// for an acknowledgement before it sends the other packets.
@@ -170,8 +171,8 @@ impl Intake {
         }
     }
 
-    /// Handles a datagram from a client, and returns the message that it completes. `arrived` is the
-    /// time at which the datagram reached the socket.
+    /// Handles a datagram from a client, and returns the message that it completes. `arrived` is
+    /// the time at which the datagram reached the socket.
     ///
     /// Requests that fail a check are counted and skipped. Two kinds of requests are passed on
     /// instead of returned. Requests of operators go to the driver, the code that does the node's
@@ -191,8 +192,8 @@ impl Intake {
             self.forwarders.received_shared(from);
             self.shared.read(now, arrived)
         } else {
-            // A copy for this node alone passes the queue in the shared socket. Its short wait must not
-            // suggest that this queue has drained.
+            // A copy for this node alone passes the queue in the shared socket. Its short wait must
+            // not suggest that this queue has drained.
             self.own.read(now, arrived).min(if self.shared.read == now { self.shared.queued } else { now })
         };
 
@@ -303,12 +304,12 @@ impl Intake {
         Some(Incoming::Request(via, ClientRequest { arrival, head, body: request.body }))
     }
 
-    /// Whether a request is a read that needs no log entry. The client must have a session and allow
-    /// that, and the service must classify the request as a read.
+    /// Whether a request is a read that needs no log entry. The client must have a session and
+    /// allow that, and the service must classify the request as a read.
     ///
-    /// With the policy `Fixed`, the client has chosen this node. With `LoadBalanced`, it has sent the read
-    /// to all nodes, and leaves the choice to them. In memory the log is then the shorter path, but a
-    /// durable cluster would sync every disk, so its leader answers directly.
+    /// With the policy `Fixed`, the client has chosen this node. With `LoadBalanced`, it has sent
+    /// the read to all nodes, and leaves the choice to them. In memory the log is then the shorter
+    /// path, but a durable cluster would sync every disk, so its leader answers directly.
     fn is_direct_read(&self, head: &RequestHead, request: &IncomingRequest<'_>) -> bool {
         let is_allowed = match request.policy {
             Policy::Fixed => true,
@@ -393,10 +394,11 @@ impl Intake {
     #[cold]
     fn handle_too_long(&mut self, request: &TooLongRequest<'_>, cx: &mut Context<'_>) {
         cx.counters().requests_refused_too_long += 1;
-        // Of all nodes that have received the request only the leader answers. But it may be deaf to
-        // clients, so the receiver of a copy for a single node answers too.
+        // Of all nodes that have received the request only the leader answers. But it may be deaf
+        // to clients, so the receiver of a copy for a single node answers too.
         let is_for_me = request.via == Via::Unicast && request.extensions.session.is_some();
-        // The operations of a bundle may each fit. Their client sends them alone after some timeouts.
+        // The operations of a bundle may each fit. Their client sends them alone after some
+        // timeouts.
         if request.extensions.bundle.is_none()
             && (cx.raft.is_leader() || self.config.mode == Mode::Unreplicated || is_for_me)
         {
@@ -404,8 +406,8 @@ impl Intake {
         }
     }
 
-    /// Sends the packets that the R2P2 server has queued. Returns a request that was ignored because
-    /// its cluster id is wrong or missing.
+    /// Sends the packets that the R2P2 server has queued. Returns a request that was ignored
+    /// because its cluster id is wrong or missing.
     pub(crate) fn flush(&mut self, out: &mut Outbox) -> Option<Misdirected> {
         while let Some((to, packet)) = self.server.poll_transmit() {
             out.send_to_client(to, packet);
@@ -471,9 +473,9 @@ impl Intake {
     /// Adds a request to the set of requests that wait for a log entry, unless it is a duplicate.
     ///
     /// If the original request is already in the log, only the leader reacts to the duplicate
-    /// (§7.8). It does so only if the entry's index is at most `applied`, because until then the
-    /// original reply is still to come. A duplicate gets no reply if its client has already given
-    /// up (§9).
+    /// (docs/internals/protocol/loss.md#retransmission). It does so only if the entry's index is at
+    /// most `applied`, because until then the original reply is still to come. A duplicate gets no
+    /// reply if its client has already given up (docs/internals/protocol/flow-control.md).
     #[inline]
     pub(crate) fn take(
         &mut self,
@@ -623,8 +625,9 @@ impl Intake {
     }
 }
 
-/// Whether a request that claims to be a bundle of operations is a valid one (§3.8). Bundles must
-/// not come through a gateway or router, whose flow control counts each request as one operation.
+/// Whether a request that claims to be a bundle of operations is a valid one
+/// (docs/internals/protocol/bundles.md). Bundles must not come through a gateway or router, whose
+/// flow control counts each request as one operation.
 fn is_valid_bundle(head: &RequestHead, request: &IncomingRequest<'_>) -> bool {
     let is_operation = |session: Session| session.client != 0 && (1..NUMBER_MAX / 2).contains(&session.seq);
     // A window of seqs keeps this distance lower.

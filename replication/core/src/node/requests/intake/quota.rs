@@ -1,4 +1,4 @@
-//! [`QuotaGate`]: compares the size of this node's tables with the quota (protocol.md §7.20).
+//! [`QuotaGate`]: compares the size of this node's tables with the quota (docs/internals/protocol/upgrades.md#quota).
 
 use crate::log::quota::Quota;
 use crate::storage::DiskSpace;
@@ -47,7 +47,8 @@ impl QuotaGate {
 
     #[inline]
     pub(super) fn is_exceeded(&self) -> bool {
-        // A large restored cluster must not refuse writes in the moment before it derives its default.
+        // A large restored cluster must not refuse writes in the moment before it derives its
+        // default.
         let awaits_default =
             || self.setting == Quota::default() && self.disk.is_some_and(|disk| self.used <= disk.quota());
         self.used > self.setting.bytes() && !awaits_default()

@@ -1,4 +1,5 @@
-//! Maximum silence of a leader before a follower suspects it (protocol.md §7.3).
+//! Maximum silence of a leader before a follower suspects it
+//! (docs/internals/protocol/elections.md#leader-dies).
 //!
 //! A *silence* is a time in which no packet at all arrives from the leader. There are two limits.
 //! Both adapt to the silences of the last 10 to 20 seconds after which the leader was heard again.
@@ -224,7 +225,8 @@ mod tests {
         assert_eq!(limit(&mut failure_detector), TICKS_MAX);
     }
 
-    /// The number of ticks after which a silence is too long, if a request comes after `idle` ticks.
+    /// The number of ticks after which a silence is too long, if a request comes after `idle`
+    /// ticks.
     fn limit_under_load(failure_detector: &mut FailureDetector, idle: u32) -> u32 {
         failure_detector.begin();
         let is_too_long = |ticks: &u32| {

@@ -1,4 +1,5 @@
-//! Elections: when a node suspects its leader, and when it campaigns (protocol.md §7.3).
+//! Elections: when a node suspects its leader, and when it campaigns
+//! (docs/internals/protocol/elections.md#leader-dies).
 //!
 //! A suspicion does no harm: the node only becomes willing to vote, and asks the other voters for
 //! pre-votes. Nodes campaign at staggered times, in the order of their ids. If two nodes ask each
@@ -199,7 +200,8 @@ impl Election {
     pub(crate) fn is_leader_silent(&mut self, raft: &Consensus) -> bool {
         let is_too_long = self.failure_detector.tick();
         let has_leader = raft.leader().is_some();
-        // A learner cannot hasten an election. It only forgets a silent leader, so as not to report it.
+        // A learner cannot hasten an election. It only forgets a silent leader, so as not to report
+        // it.
         let short_limit = self.failure_detector.reached_short_limit().filter(|_| has_leader && raft.is_voter());
         self.overdue_at = short_limit.map(|limit| self.heard_at + limit);
         is_too_long && has_leader
@@ -340,7 +342,8 @@ impl Election {
 
     /// Returns whether a vote reply is addressed to this node's current process, and not to one
     /// from before a restart. Any other reply is counted and must be ignored. An earlier process of
-    /// this node may already have used that vote to lead the same term (§7.5).
+    /// this node may already have used that vote to lead the same term
+    /// (docs/internals/protocol/restart.md).
     pub(crate) fn accepts_vote(&self, reply: &VoteReply, out: &mut Outbox) -> bool {
         let is_mine = (reply.boot_id, reply.process) == (self.config.boot_id, self.config.process());
         out.counters_mut().peer_messages_ignored_process_ended += u64::from(!is_mine);
@@ -374,8 +377,8 @@ impl Election {
         }
     }
 
-    /// Time at which this node suspects its leader, campaigns, or retransmits its requests
-    /// for votes.
+    /// Time at which this node suspects its leader, campaigns, or retransmits its requests for
+    /// votes.
     pub(crate) fn next_due(&self) -> Option<Instant> {
         let again = self.campaign.map(|campaign| campaign.again_at);
         self.campaign_at.into_iter().chain(again).chain(self.overdue_at).min()

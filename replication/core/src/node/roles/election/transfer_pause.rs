@@ -1,5 +1,5 @@
 //! Exponential backoff between the transfers of *deaf* leaders, which do not receive the clients'
-//! requests (protocol.md §7.1).
+//! requests (docs/internals/protocol/loss.md#missing-body).
 //!
 //! Clients that send only to followers make every leader seem deaf, and no node can tell that from
 //! a real fault. A real fault needs one transfer, because the successor has received the requests.

@@ -1,5 +1,6 @@
 //! Mode `hovercraft++`: followers acknowledge to the aggregator, which answers with one message for
-//! the whole group (protocol.md §8). [`hovercraft_multicast::aggregator`] is the other side.
+//! the whole group (docs/internals/protocol/aggregator.md). [`hovercraft_multicast::aggregator`] is
+//! the other side.
 //!
 //! # The leader
 //! The leader arms the aggregator after its election, and again whenever it may and the aggregator
@@ -19,7 +20,8 @@
 //! without an arm id. Replies to heartbeats and rejections go to the leader directly. So do all
 //! acknowledgements during a change of the membership, and until the leader has accepted the
 //! process. An AggCommit of the current term and of the epoch in the node's own log counts as a
-//! *notice*: it commits only what was verified (§6.6).
+//! *notice*: it commits only what was verified
+//! (docs/internals/protocol/invariants.md#notices-commit-only-verified-entries).
 //!
 //! Messages of the aggregator do not show that any node is alive. Only heartbeats and the replies
 //! to them do.
@@ -345,7 +347,8 @@ impl Aggregation {
             self.busy_until = now + self.config.timing.fresh;
         }
         if is_direct || now >= self.busy_until {
-            // These acknowledgements cover the earlier entries too, and the aggregator may get none.
+            // These acknowledgements cover the earlier entries too, and the aggregator may get
+            // none.
             self.exempt += u32::from(self.awaited.take().is_some());
             self.lateness = Lateness::InTime;
             if self.exempt >= EXEMPT_MAX {

@@ -1,6 +1,7 @@
 //! Signs that a leader should transfer leadership: it does not receive the clients' requests, or
-//! its disk or service hangs (protocol.md §7.1, §7.7). It still sends heartbeats, so no follower
-//! would start an election by itself.
+//! its disk or service hangs (docs/internals/protocol/loss.md#missing-body,
+//! docs/internals/protocol/elections.md#partition-pause-asymmetric-loss). It still sends
+//! heartbeats, so no follower would start an election by itself.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! The leader of a term (protocol.md §5.3 to §5.6). It exists from the election until term or role
+//! The leader of a term (docs/internals/protocol/normal-case.md#order-and-replier to
+//! docs/internals/protocol/normal-case.md#commit). It exists from the election until term or role
 //! change, and nothing of it outlasts that.
 //!
 //! | part | decides |
@@ -116,7 +117,7 @@ impl Leader {
     }
 
     /// Returns the current log time, which the leader writes into entries. It never follows the
-    /// wall clock and never goes back (§3.3).
+    /// wall clock and never goes back (docs/internals/protocol/sessions.md).
     pub(crate) fn time(&self, now: Instant) -> Instant {
         self.log_time + now.since(self.elected)
     }
@@ -244,7 +245,8 @@ impl Leader {
         if self.orderer.pending() == 0 {
             return None;
         }
-        // A restarted node does not know the size of its tables yet, so it cannot enforce the quota.
+        // A restarted node does not know the size of its tables yet, so it cannot enforce the
+        // quota.
         let is_replaying = execution.is_replaying() && !self.orderer.has_applied_earlier_terms(execution.applied());
         if is_replaying || !self.has_quorum(now, raft) {
             cx.counters().ordering_stalls += 1;
@@ -351,7 +353,7 @@ impl Leader {
     /// Only its newest entries are considered, because a node can owe only a limited number of
     /// replies. A reply is skipped if the client has acknowledged it in a later request. Entries
     /// written before a disaster recovery are skipped too; their cluster id differs from `cluster`
-    /// (protocol.md §3.7).
+    /// (docs/internals/protocol/clusters.md#timelines).
     pub(crate) fn inherit_from(&mut self, gone: MemberId, log: &Log, cluster: ClusterId) {
         if !self.config.mode.is_spread() {
             return;
@@ -539,12 +541,14 @@ impl Leader {
         self.read_indexes.handle_query(from, process, query, self.time(cx.now), cx);
     }
 
-    /// Sends the confirmed read indexes, and the next round. Returns the reply to this node's own query.
+    /// Sends the confirmed read indexes, and the next round. Returns the reply to this node's own
+    /// query.
     pub(crate) fn advance_reads(&mut self, cx: &mut Context<'_>) -> Option<ReadIndex> {
         let followers = self.replicator.followers();
         let Context { now, raft, .. } = *cx;
         // Rounds that bring back no confirmations would keep the followers from electing a leader
-        // that does have a quorum (§7.7).
+        // that does have a quorum
+        // (docs/internals/protocol/elections.md#partition-pause-asymmetric-loss).
         let has_quorum = || followers.heard_quorum(now, self.config.timing.election_min(), raft);
         self.read_indexes.advance(has_quorum, followers, cx)
     }
@@ -618,9 +622,9 @@ impl Leader {
         Some(to)
     }
 
-    /// Chooses a successor for this leader, whose service state has diverged. Returns
-    /// the follower with the highest applied index, or `None` if no transfer should start now.
-    /// `own` is this leader's applied index.
+    /// Chooses a successor for this leader, whose service state has diverged. Returns the follower
+    /// with the highest applied index, or `None` if no transfer should start now. `own` is this
+    /// leader's applied index.
     ///
     /// A leader that diverged during its own term hands over at once. A leader that was elected
     /// without a usable state waits until a follower has applied more than `own`. Otherwise, if all

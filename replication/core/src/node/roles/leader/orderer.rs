@@ -1,5 +1,5 @@
 //! The leader puts requests in order, and chooses for each the replier: the node that sends the
-//! reply (protocol.md §5.3).
+//! reply (docs/internals/protocol/normal-case.md#order-and-replier).
 
 use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -85,12 +85,13 @@ impl Need {
 #[derive(Clone, Copy, Debug)]
 enum Unorderable {
     /// The request's client has given up, or will do so before the service reaches the request
-    /// (§9).
+    /// (docs/internals/protocol/flow-control.md).
     Late,
     /// The key of the request's client is revoked.
     Revoked,
-    /// The request is so old that followers may have dropped its body (§7.1). Its client still
-    /// waits, and may retransmit it.
+    /// The request is so old that followers may have dropped its body
+    /// (docs/internals/protocol/loss.md#missing-body). Its client still waits, and may retransmit
+    /// it.
     Old,
 }
 
@@ -194,7 +195,8 @@ impl Orderer {
             self.pending.pop();
             self.by_forward_ids.remove(&identity);
         }
-        // Requests that were passed can expire behind the front, without bound while ordering stalls.
+        // Requests that were passed can expire behind the front, without bound while ordering
+        // stalls.
         let unordered = bodies.unordered();
         if self.pending.len() > unordered.len() {
             self.pending
@@ -218,7 +220,8 @@ impl Orderer {
     ) -> (Vec<AppendEntry>, bool) {
         let (Position { mut last, applied, time }, now) = (at, cx.now);
         self.window.applied(applied);
-        // The size of the tables does not include unapplied writes, so the window narrows near the quota.
+        // The size of the tables does not include unapplied writes, so the window narrows near the
+        // quota.
         let remaining = if self.has_applied_earlier_terms(applied) { intake.quota().remaining() } else { 0 };
         let bytes_max = remaining.saturating_add(QUOTA_OVERSHOOT).min(self.config.limits.window_bytes_max as u64);
         let count_max = self.pending.len().min(self.config.limits.batch_entries_max);
@@ -283,8 +286,9 @@ impl Orderer {
     }
 
     /// Chooses the node that will send the client the reply for the next log entry, and counts the
-    /// entry among that node's outstanding replies (§5.3). Returns `None` if no node can take on
-    /// another reply now.
+    /// entry among that node's outstanding replies
+    /// (docs/internals/protocol/normal-case.md#order-and-replier). Returns `None` if no node can
+    /// take on another reply now.
     pub(super) fn announce(
         &mut self,
         now: Instant,

@@ -1,5 +1,6 @@
 //! The leader's side of [direct reads](crate::node::requests::reads): it confirms its term with a
-//! quorum, and only then releases a read index (protocol.md §5.8).
+//! quorum, and only then releases a read index
+//! (docs/internals/protocol/normal-case.md#direct-reads).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -17,10 +18,12 @@ use crate::node::output::status::Queue;
 /// Time after which an unconfirmed round no longer delays the next one.
 const ROUND_TIMEOUT: Duration = Duration::from_millis(2);
 
-/// Limit on the queries that wait for a quorum. It allows for nine nodes with a round trip of a second.
+/// Limit on the queries that wait for a quorum. It allows for nine nodes with a round trip of a
+/// second.
 const QUERIES_MAX: usize = 4608;
 
-/// The queries for a read index that this leader has not answered yet, and the rounds that confirm them.
+/// The queries for a read index that this leader has not answered yet, and the rounds that confirm
+/// them.
 #[derive(Debug)]
 pub(crate) struct ReadIndexes {
     me: MemberId,
@@ -32,7 +35,8 @@ pub(crate) struct ReadIndexes {
     round_deadline: Option<Instant>,
     /// The latest round that each follower has confirmed.
     confirmed: BTreeMap<MemberId, u64>,
-    /// The highest read index of any query. It is beyond the log while a read waits for a new entry.
+    /// The highest read index of any query. It is beyond the log while a read waits for a new
+    /// entry.
     highest: LogIndex,
     /// The highest read index that a follower was sent.
     sent: LogIndex,
@@ -62,7 +66,8 @@ impl ReadIndexes {
         }
     }
 
-    /// Notes the read index for a query that the `process` of `from` has made. `time` is the log time.
+    /// Notes the read index for a query that the `process` of `from` has made. `time` is the log
+    /// time.
     pub(super) fn handle_query(
         &mut self,
         from: MemberId,
@@ -248,7 +253,8 @@ mod tests {
             self.leader.read_indexes_mut().handle_confirmation(member(node), round, &mut self.parts.out);
         }
 
-        /// Returns the number of the leader's own query that is answered, and the message that it sends.
+        /// Returns the number of the leader's own query that is answered, and the message that it
+        /// sends.
         fn advance(&mut self, now: Instant) -> (Option<u64>, Option<ReadRound>) {
             let own = self.leader.advance_reads(context!(self.parts, now));
             let sent = self.parts.sent().pop().map(|(_, message)| match message {

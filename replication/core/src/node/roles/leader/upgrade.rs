@@ -1,5 +1,5 @@
 //! Decides whether the service version, or the format of messages and files, can be upgraded
-//! (protocol.md §7.11).
+//! (docs/internals/protocol/upgrades.md#rolling-upgrade).
 //!
 //! A member's acknowledgements describe its program as an [`Offer`]. The version and the format
 //! change only when all members run the same newer program. So each member can execute the new

@@ -45,8 +45,8 @@ fn split_first(jobs: &mut VecDeque<Job>) {
     }
 }
 
-/// Executes the first job, which must not need the snapshot store, and removes it from `jobs`. A log
-/// entry is executed in place, because moving it would copy about 200 bytes each time.
+/// Executes the first job, which must not need the snapshot store, and removes it from `jobs`. A
+/// log entry is executed in place, because moving it would copy about 200 bytes each time.
 ///
 /// An entry with several operations is interrupted when the time [slice](Work::slice) that started
 /// at `begun` is over. Its remaining operations then stay at the front of `jobs`.
@@ -70,8 +70,8 @@ fn execute_first(
 
     let mut tick = if committed.count() > 1 { coarse_ticks() } else { 0 };
     let mut goes_on = |_: &mut Applier, operation: &Committed, effect| {
-        // The precise clock would cost a short write a tenth of its time. Slow reads must be answered in
-        // parts, because their client then spreads them over the nodes.
+        // The precise clock would cost a short write a tenth of its time. Slow reads must be
+        // answered in parts, because their client then spreads them over the nodes.
         let mut has_ticked = || std::mem::replace(&mut tick, coarse_ticks()) != tick;
         let looks = !operation.part.is_last && (effect == Effect::Queried || has_ticked());
         !looks || clock.now() < begun + operation.slice()
@@ -163,9 +163,9 @@ pub(super) trait Execution: Send {
 /// The progress of executing committed entries, as the applier reports it to the node core.
 #[derive(Debug)]
 pub(super) struct Progress {
-    /// Highest log index up to which every entry has been executed and its reply sent (protocol.md
-    /// §6.5). The one exception is a read that runs on a frozen copy of the state: it may still be
-    /// in progress.
+    /// Highest log index up to which every entry has been executed and its reply sent
+    /// (docs/internals/protocol/invariants.md#bounded-queues). The one exception is a read that
+    /// runs on a frozen copy of the state: it may still be in progress.
     pub(super) applied: LogIndex,
     /// Time at which the replies were sent.
     pub(super) at: Instant,

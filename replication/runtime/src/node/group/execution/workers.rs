@@ -1,4 +1,5 @@
-//! The threads that execute long requests. The applier decides which ones (protocol.md §5.12).
+//! The threads that execute long requests. The applier decides which ones
+//! (docs/internals/protocol/services.md#parallel-execution).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

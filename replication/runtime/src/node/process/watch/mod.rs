@@ -1,4 +1,5 @@
-//! Detects immediately when the process of another member ends (protocol.md §7.3).
+//! Detects immediately when the process of another member ends
+//! (docs/internals/protocol/elections.md#leader-dies).
 //!
 //! Members keep idle TCP connections to each other, at the addresses that they also use for UDP.
 //! When a process ends for any reason, its system closes these connections, and no process listens

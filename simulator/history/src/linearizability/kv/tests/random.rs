@@ -28,8 +28,8 @@ pub(super) struct Workload {
 impl Workload {
     const SMALL: Self = Self { seed: 1, operations: 60, clients: 4, keys: 2, unknown: 10, scans: 0, values: 0 };
 
-    /// Runs clients that each wait for a reply before the next request. Each operation is
-    /// executed on one map at a time between its invocation and its return.
+    /// Runs clients that each wait for a reply before the next request. Each operation is executed
+    /// on one map at a time between its invocation and its return.
     fn run(&self) -> History<Op, Ret> {
         let mut rng = SmallRng::seed_from_u64(self.seed);
         let mut free_at: Vec<u64> = (0..self.clients).map(|_| rng.random_range(0..100)).collect();

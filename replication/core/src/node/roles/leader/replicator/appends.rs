@@ -28,8 +28,9 @@ impl Entries {
         Self { range, bytes_max: self.bytes_max.min(other.bytes_max) }
     }
 
-    /// Splits the range into Appends with up to `budget` bytes of entries each. Stops once they total
-    /// `bytes_max` bytes. The bodies of requests travel with their entries if `brings_body` says so.
+    /// Splits the range into Appends with up to `budget` bytes of entries each. Stops once they
+    /// total `bytes_max` bytes. The bodies of requests travel with their entries if `brings_body`
+    /// says so.
     pub(super) fn into_appends(
         self,
         budget: usize,
@@ -93,8 +94,8 @@ pub(super) fn entries_budget(config: &NodeConfig, out: &Outbox) -> usize {
     out.packet_max().saturating_sub(header_len + ENVELOPE_LEN + APPEND_LEN)
 }
 
-/// Whether every retransmission of this log entry includes its request body. That is so only in
-/// the replication mode `raft`, and only for bodies of at most `PIECE_LEN` bytes.
+/// Whether every retransmission of this log entry includes its request body. That is so only in the
+/// replication mode `raft`, and only for bodies of at most `PIECE_LEN` bytes.
 pub(super) fn is_retransmitted_with(record: &LogRecord, config: &NodeConfig) -> bool {
     config.mode == Mode::Raft && record.body.len() <= PIECE_LEN
 }

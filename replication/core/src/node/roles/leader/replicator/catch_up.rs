@@ -1,4 +1,5 @@
-//! The window of a follower that catches up (protocol.md §7.2).
+//! The window of a follower that catches up
+//! (docs/internals/protocol/loss.md#lost-or-reordered-append).
 //!
 //! An Append is *in flight* until the follower reports that it or a later one has arrived. That
 //! report waits neither for the follower's disk nor for a gap in its log, so it measures the path

@@ -1,4 +1,5 @@
-//! Tells the followers the commit index when no Append does (protocol.md §5.6).
+//! Tells the followers the commit index when no Append does
+//! (docs/internals/protocol/normal-case.md#commit).
 
 use super::followers::Followers;
 use crate::consensus::Consensus;
@@ -24,8 +25,8 @@ impl CommitNotices {
     }
 
     /// Sends the commit index in a separate message, if the followers do not know it and
-    /// `is_awaited(told, commit)` says that a node is waiting for it. `announced` is the highest index
-    /// that the aggregator has announced.
+    /// `is_awaited(told, commit)` says that a node is waiting for it. `announced` is the highest
+    /// index that the aggregator has announced.
     pub(super) fn send(
         &mut self,
         announced: LogIndex,
@@ -55,8 +56,9 @@ impl CommitNotices {
     }
 }
 
-/// Whether the group is exactly three voters. Each follower then commits the entries that it
-/// and the leader have persisted, without a commit notice (§5.6).
+/// Whether the group is exactly three voters. Each follower then commits the entries that it and
+/// the leader have persisted, without a commit notice
+/// (docs/internals/protocol/normal-case.md#commit).
 fn all_commit_early(raft: &Consensus) -> bool {
     let membership = raft.membership();
     membership.members.len() == 3 && membership.has_three_voters()

@@ -79,8 +79,8 @@ impl Followers {
         }
     }
 
-    /// Checks that the followers are exactly `members`, and the invariants of each. The leader's log
-    /// ends at `last`.
+    /// Checks that the followers are exactly `members`, and the invariants of each. The leader's
+    /// log ends at `last`.
     pub(super) fn check(&self, members: &[MemberId], last: LogIndex) -> Result<(), String> {
         let are_members = self.all.len() == members.len() && members.iter().all(|id| self.get(*id).is_some());
         invariant!(are_members, "the followers are not the members {members:?}");
@@ -146,7 +146,8 @@ impl Followers {
     }
 
     /// Whether the follower `node` can be chosen to answer the client of the log entry after
-    /// `last`. It must keep up, and have fewer than `window_entries_max` entries to apply (§5.3).
+    /// `last`. It must keep up, and have fewer than `window_entries_max` entries to apply
+    /// (docs/internals/protocol/normal-case.md#order-and-replier).
     pub(crate) fn can_reply(&self, now: Instant, node: NodeId, last: LogIndex) -> bool {
         self.iter().any(|follower| {
             follower.member().node() == node
@@ -155,9 +156,10 @@ impl Followers {
         })
     }
 
-    /// Returns the node whose reply would reach the client first in an idle group (§5.3). `before`
-    /// is the previous choice, which is slightly favoured. `service_wait` is how long entries wait
-    /// for execution on this leader, which would delay its own reply.
+    /// Returns the node whose reply would reach the client first in an idle group
+    /// (docs/internals/protocol/normal-case.md#order-and-replier). `before` is the previous choice,
+    /// which is slightly favoured. `service_wait` is how long entries wait for execution on this
+    /// leader, which would delay its own reply.
     ///
     /// With three voters, a follower can commit an entry as soon as the Append arrives, half a
     /// round trip before the leader. With durable nodes the leader is always chosen, because a

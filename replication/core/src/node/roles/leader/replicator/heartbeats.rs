@@ -1,4 +1,6 @@
-//! The heartbeats of a leader (protocol.md §7.7, §7.15).
+//! The heartbeats of a leader
+//! (docs/internals/protocol/elections.md#partition-pause-asymmetric-loss,
+//! docs/internals/protocol/networks.md#networks-without-multicast).
 
 use r2p2::Instant;
 
@@ -38,7 +40,8 @@ impl Heartbeats {
         self.is_due = true;
     }
 
-    /// Counts a tick of Raft's clock towards the time for which the leader `me` has heard no quorum.
+    /// Counts a tick of Raft's clock towards the time for which the leader `me` has heard no
+    /// quorum.
     pub(super) fn count_silence(
         &mut self,
         now: Instant,
@@ -60,7 +63,8 @@ impl Heartbeats {
     /// the clock with which the leader timestamps log entries.
     pub(super) fn send(&mut self, time: Instant, followers: &mut Followers, config: &NodeConfig, cx: &mut Context<'_>) {
         // Heartbeats that reach some followers, but bring back no acknowledgements, would keep
-        // these followers from electing a leader that does have a quorum (§7.7).
+        // these followers from electing a leader that does have a quorum
+        // (docs/internals/protocol/elections.md#partition-pause-asymmetric-loss).
         if !std::mem::take(&mut self.is_due) || followers.is_empty() || self.is_cut_off {
             return;
         }

@@ -1,11 +1,12 @@
-//! Sends the leader's log to its followers, and follows their acknowledgements (protocol.md §5.4 to
-//! §5.6, §7.2).
+//! Sends the leader's log to its followers, and follows their acknowledgements
+//! (docs/internals/protocol/normal-case.md#append to docs/internals/protocol/normal-case.md#commit,
+//! docs/internals/protocol/loss.md#lost-or-reordered-append).
 //!
 //! A follower is *in step* while it has been sent every entry of the log. All followers in step
 //! receive new entries by one shared Append. Any other follower is brought into step by unicast:
 //! Raft first finds the last entry that both logs share, then entries follow as fast as the window
-//! of [`catch_up`] allows. A follower reports the gaps in what it receives, and gets only those again.
-//! Entries that only the journal has are sent when the node has read them back.
+//! of [`catch_up`] allows. A follower reports the gaps in what it receives, and gets only those
+//! again. Entries that only the journal has are sent when the node has read them back.
 //!
 //! | Part | Decides |
 //! |---|---|
@@ -16,8 +17,8 @@
 //! | [`Progress`] | whether one follower is in step, and what it is sent by unicast |
 //! | [`SnapshotFloor`] | which snapshot a follower needs |
 //!
-//! Each `Progress` has its own retransmission [`timer`], [`catch_up`] window, [`reach`] of multicast,
-//! and the values that the follower has [`reported`].
+//! Each `Progress` has its own retransmission [`timer`], [`catch_up`] window, [`reach`] of
+//! multicast, and the values that the follower has [`reported`].
 
 mod appends;
 mod catch_up;
@@ -151,8 +152,9 @@ impl Replicator {
         Some(AppendAck { reject: ack.reject.filter(|_| !is_gap), ..*ack })
     }
 
-    /// Updates the leader's record of the follower `from` after Raft has counted `ack`, and sends what
-    /// the follower is missing. Returns whether it is in step, that is, receives the shared Appends.
+    /// Updates the leader's record of the follower `from` after Raft has counted `ack`, and sends
+    /// what the follower is missing. Returns whether it is in step, that is, receives the shared
+    /// Appends.
     pub(crate) fn follow_up_on_ack(&mut self, from: MemberId, ack: &AppendAck, cx: &mut Context<'_>) -> bool {
         let Some(follower) = self.followers.get_mut(from) else { return false };
         follower.follow_up_on_ack(ack, &self.snapshot_floor, &self.config, cx)
@@ -299,8 +301,8 @@ impl Replicator {
     }
 
     /// Sends `entries` to the followers for which `is_receiver` returns true. Normally all of them
-    /// share each Append. In mode `raft`, the baseline without multicast, each follower gets its own
-    /// copy. `arm` is the aggregator's arm id, or 0 if the acknowledgements go to the leader.
+    /// share each Append. In mode `raft`, the baseline without multicast, each follower gets its
+    /// own copy. `arm` is the aggregator's arm id, or 0 if the acknowledgements go to the leader.
     fn send_entries(
         &self,
         is_receiver: impl Fn(&Progress) -> bool,

@@ -152,8 +152,8 @@ impl Progress {
         }
     }
 
-    /// Checks that the follower has nothing beyond the log, which ends at `last`, and that a loss of
-    /// shared Appends would be noticed.
+    /// Checks that the follower has nothing beyond the log, which ends at `last`, and that a loss
+    /// of shared Appends would be noticed.
     pub(super) fn check(&self, last: LogIndex) -> Result<(), String> {
         invariant!(self.matched.max(self.sent) <= last, "the log ends at {last}, but a follower has more: {self:?}");
         let is_forgotten = self.in_step && self.sent > self.matched && !self.timer.is_running();
@@ -164,8 +164,8 @@ impl Progress {
 
 /// Acknowledgements, and other news of the follower.
 impl Progress {
-    /// Records that `ack` has arrived at the log time `time`, before Raft counts it. A follower that
-    /// has not been heard yet counts as silent since `elected`.
+    /// Records that `ack` has arrived at the log time `time`, before Raft counts it. A follower
+    /// that has not been heard yet counts as silent since `elected`.
     pub(super) fn note_ack(
         &mut self,
         now: Instant,
@@ -194,9 +194,9 @@ impl Progress {
         self.reported.update(time, ack);
     }
 
-    /// Adopts the match index after Raft has counted `ack`. Where necessary, tells the follower that
-    /// it needs a snapshot, or that its log matches the leader's. Repairs a gap that the follower has
-    /// reported in its log. Returns whether the follower is in step.
+    /// Adopts the match index after Raft has counted `ack`. Where necessary, tells the follower
+    /// that it needs a snapshot, or that its log matches the leader's. Repairs a gap that the
+    /// follower has reported in its log. Returns whether the follower is in step.
     pub(super) fn follow_up_on_ack(
         &mut self,
         ack: &AppendAck,
@@ -249,8 +249,8 @@ impl Progress {
             if self.matched < self.sent {
                 self.start_waiting(now);
             }
-            // The follower was not away: a queue has only delayed its acknowledgements. Failure that
-            // this prevents: the leader fills its link with bodies that the follower has.
+            // The follower was not away: a queue has only delayed its acknowledgements. Failure
+            // that this prevents: the leader fills its link with bodies that the follower has.
             if !self.in_step && self.catch_up.is_overtaken() {
                 self.present_since = Instant::ZERO;
             }
@@ -331,8 +331,8 @@ impl Progress {
     fn time_out(&mut self, now: Instant) -> usize {
         self.timer.back_off(now);
         let is_catching_up = !self.in_step && self.catch_up.is_under_way();
-        // The window sends the Appends in flight again. Of those that have arrived, one is enough to
-        // make the follower ask for missing bodies again.
+        // The window sends the Appends in flight again. Of those that have arrived, one is enough
+        // to make the follower ask for missing bodies again.
         if let Some(prev) = self.catch_up.timed_out(now).filter(|_| !self.in_step) {
             self.sent = prev.max(self.matched);
         }
@@ -457,8 +457,8 @@ impl Progress {
     }
 
     /// Retransmits the entries that the follower reports as a gap in its log. If they exceed the
-    /// congestion window, the leader instead resends the log from the follower's last acknowledgement
-    /// on.
+    /// congestion window, the leader instead resends the log from the follower's last
+    /// acknowledgement on.
     fn repair(&mut self, gap: Reject, config: &NodeConfig, cx: &mut Context<'_>) {
         let now = cx.now;
         let log = cx.raft.log();
@@ -469,7 +469,8 @@ impl Progress {
         // A follower that catches up receives the shared Appends too. It takes the entries before
         // them for a gap, although they are in flight or not sent yet.
         let end = gap.index.min(self.catch_up.flying_after().unwrap_or(self.sent));
-        // The lookup makes the node read the entry from its journal, for the next report of the gap.
+        // The lookup makes the node read the entry from its journal, for the next report of the
+        // gap.
         let is_unread = || prev + 1 >= log.oldest() && log.read(prev + 1).is_none();
         if prev >= end || is_unread() {
             return;
@@ -529,7 +530,8 @@ impl Progress {
     }
 }
 
-/// Tells the operator that the multicast of node `me` has stopped reaching `member`, or reaches it again.
+/// Tells the operator that the multicast of node `me` has stopped reaching `member`, or reaches it
+/// again.
 fn log_reach(me: NodeId, member: NodeId, is_deaf: bool) {
     if is_deaf {
         tracing::warn!(

@@ -1,4 +1,5 @@
-//! Replaces multicast for followers that it does not reach (protocol.md §7.15).
+//! Replaces multicast for followers that it does not reach
+//! (docs/internals/protocol/networks.md#networks-without-multicast).
 
 use crate::message::AppendAck;
 

@@ -40,8 +40,8 @@ impl Reported {
         self.service_wait
     }
 
-    /// The versions that the follower's executable could upgrade to: a version of the service, and a
-    /// version of the message and file format.
+    /// The versions that the follower's executable could upgrade to: a version of the service, and
+    /// a version of the message and file format.
     pub(super) fn program(&self) -> Option<Offer> {
         self.program
     }
@@ -63,8 +63,8 @@ impl Reported {
         }
     }
 
-    /// Records an applied index that the aggregator has relayed. It may be old, so it never lowers the
-    /// known one.
+    /// Records an applied index that the aggregator has relayed. It may be old, so it never lowers
+    /// the known one.
     pub(super) fn raise_applied(&mut self, applied: LogIndex) {
         self.applied = self.applied.max(applied);
     }

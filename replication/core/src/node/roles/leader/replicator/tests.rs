@@ -42,8 +42,8 @@ fn entries_are_repeated_by_unicast_if_only_one_follower_misses_them() {
     }
 }
 
-/// A leader that has just sent `count` uncommitted entries to member 3, which is not in step.
-/// Also returns these Appends.
+/// A leader that has just sent `count` uncommitted entries to member 3, which is not in step. Also
+/// returns these Appends.
 fn catching_up(count: usize) -> (Parts, Leader, Vec<(To, LogIndex, LogIndex)>) {
     let (mut parts, mut leader) = Parts::leading(|config| config.limits.in_step_entries_max = 10);
     leader.replicator.note_exit(member(2));
@@ -52,7 +52,8 @@ fn catching_up(count: usize) -> (Parts, Leader, Vec<(To, LogIndex, LogIndex)>) {
     (parts, leader, sent)
 }
 
-/// Hands the leader an acknowledgement of member 3 for entry 1, and returns the Appends that follow.
+/// Hands the leader an acknowledgement of member 3 for entry 1, and returns the Appends that
+/// follow.
 fn answer(parts: &mut Parts, leader: &mut Leader, now: Instant, ack: AppendAck) -> Vec<(To, LogIndex, LogIndex)> {
     let (ack, raft) = (AppendAck { matched: 1, ..ack }, parts.replica.raft());
     leader.replicator.note_ack(now, now, member(3), &ack, raft);

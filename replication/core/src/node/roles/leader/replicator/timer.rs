@@ -79,7 +79,8 @@ impl RetransmitTimer {
     /// Keeps the current sample out of the round-trip estimate (Karn's algorithm).
     ///
     /// Acknowledgements are cumulative, so the sample also includes the wait for any earlier entry
-    /// that was lost. Counting that wait would delay the next repair, and so lengthen the next sample.
+    /// that was lost. Counting that wait would delay the next repair, and so lengthen the next
+    /// sample.
     pub(super) fn note_retransmission(&mut self) {
         if let Some(sample) = &mut self.sample {
             sample.was_retransmitted = true;
